@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import inventory_dir, known_layout
 from cpkit.paths import state_dir
 
@@ -52,7 +53,9 @@ class Lab:
     def on(self, node: str, line: str) -> str:
         """Run a shell command on a node as root, and return its output."""
         quoted = line.replace("'", "'\\''")
-        done = run_cpkit("lab", "ssh", f"{self.name}/{node}", "--", f"echo {BEGIN}; sudo sh -c '{quoted}'")
+        layout = known_layout(self.name)
+        command = ssh_command(layout, layout.machine(node), [f"echo {BEGIN}; sudo sh -c '{quoted}'"])
+        done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout.partition(BEGIN)[2].strip()
 
