@@ -12,3 +12,5 @@
       ansible.builtin.import_role:
         name: kubeadm
         tasks_from: prepare
+      vars:
+        kubeadm__programs: [kubeadm, kubelet, kubectl]

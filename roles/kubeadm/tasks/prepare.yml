@@ -9,25 +9,36 @@
   changed_when: false
   failed_when: false
 
-- name: Refuse packages that cpkit does not upgrade
+- name: Fetch the new RPM packages # noqa: command-instead-of-module
+  ansible.builtin.command:
+    argv: "{{ kubeadm__dnf + ['--refresh', '--downloadonly'] + kubeadm__rpms }}"
+  register: kubeadm__fetched
+  changed_when: false
+  failed_when: false
+  when: kubeadm__form == 'rpm'
+
+- name: Stop if they cannot be had
   ansible.builtin.assert:
-    that: kubeadm__package.results[1].rc != 0
-    fail_msg: "kubeadm is an RPM package there, which cpkit does not upgrade: follow kubeadm's own manual"
+    that: kubeadm__fetched.rc == 0
+    fail_msg: >-
+      dnf cannot install Kubernetes {{ cluster__kubernetes }}: {{ kubeadm__fetched.stderr or kubeadm__fetched.msg }}. Each minor has
+      a repository of its own: name it in /etc/yum.repos.d, and hold the packages by its line `exclude`, not by versionlock
     quiet: true
+  when: kubeadm__form == 'rpm'
 
 # Ansible's module needs python3-apt, which a machine without Debian's own repositories does not get.
 - name: Refresh its lists of packages # noqa: command-instead-of-module
   ansible.builtin.command:
     argv: [apt-get, update, "--option=DPkg::Lock::Timeout=300"]
   changed_when: false
-  when: kubeadm__packaged
+  when: kubeadm__form == 'deb'
 
 - name: Read which versions its repositories have
   ansible.builtin.command:
     argv: [apt-cache, madison, kubeadm]
   register: kubeadm__offered
   changed_when: false
-  when: kubeadm__packaged
+  when: kubeadm__form == 'deb'
 
 - name: Stop if the new one is not among them
   ansible.builtin.assert:
@@ -36,7 +47,7 @@
       its package repositories have no kubeadm {{ cluster__kubernetes }}. Each minor has one of its own: name it in
       /etc/apt/sources.list.d
     quiet: true
-  when: kubeadm__packaged
+  when: kubeadm__form == 'deb'
 
 - name: Put the new programs on the node, beside those in use
   cpkit_binaries:
@@ -44,4 +55,4 @@
     etcd: "{{ cluster__etcd }}"
     only: [kubeadm, kubelet, kubectl]
     select: []
-  when: not kubeadm__packaged
+  when: kubeadm__form == 'files'
