@@ -4,6 +4,7 @@ import base64
 import io
 import json
 import os
+import re
 import ssl
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -157,11 +158,12 @@ def monitor_api(cluster: Cluster, *, nodes: bool = False) -> Monitor:
     if not nodes:
         return Monitor(cluster.endpoint, read_from_any(cluster, CA_FILE), {}, None).start()
     held = read_all_from_any(cluster, (CA_FILE, ADMIN_CONF))
-    servers = {node.name: Endpoint(node.address) for node in cluster.control_plane}
+    servers = {node.name: Endpoint(node.address, cluster.api_port) for node in cluster.control_plane}
     return Monitor(cluster.endpoint, held[CA_FILE], servers, tls_context(held[ADMIN_CONF])).start()
 
 
 KUBECONFIG_LISTS = ("clusters", "users", "contexts")
+OWN_SERVER = re.compile(r"server: https://(127\.0\.0\.1|localhost):\d+")  # as kubespray has it on the nodes
 OTHER_FILE = "Name another file with --kubeconfig."
 
 
@@ -194,7 +196,8 @@ def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool) -> None:
 
 def write_kubeconfig(cluster: Cluster, path: Path, *, merge: bool) -> None:
     """Write the administrator's kubeconfig on this machine."""
-    save_kubeconfig(path, read_from_any(cluster, ADMIN_CONF), cluster.name, merge=merge)
+    admin = OWN_SERVER.sub(f"server: https://{cluster.endpoint}", read_from_any(cluster, ADMIN_CONF))
+    save_kubeconfig(path, admin, cluster.name, merge=merge)
 
 
 def save_kubeconfig(path: Path, admin: str, cluster: str, *, merge: bool) -> None:

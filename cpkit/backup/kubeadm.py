@@ -1,5 +1,6 @@
-"""What a backup holds of a control-plane node that kubeadm has made."""
+"""What a backup holds of a control-plane node that kubeadm has made, also for kubespray."""
 
+from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -7,16 +8,16 @@ from ruamel.yaml import YAML
 
 from cpkit.errors import CpkitError
 from cpkit.pki.authorities import ENCRYPTION
-from cpkit.snapshot.agent import ENCRYPTS_WITH
+from cpkit.snapshot.agent import ENCRYPTS_WITH, ETCD_SETTINGS
 from cpkit.ssh import Connection, read_files
 
 API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 # All settings but what kubeadm keeps of earlier upgrades, and large files, such as backups that somebody put there.
-LIST = (
-    *("find", "-L", "/etc/kubernetes", "/var/lib/kubelet"),
+FIND = ("find", "-L", "/etc/kubernetes", "/var/lib/kubelet")
+SETTINGS = (
     *("(", "-path", "/etc/kubernetes/tmp", "-o", "-path", "/var/lib/kubelet/*", "-type", "d", ")", "-prune"),
     *("-o", "-type", "f", "-size", "-1025k"),
-    *("(", "-path", "/etc/*", "-o", "-name", "*.yaml", "-o", "-name", "*.env", ")", "-print0"),
+    *("(", "!", "-path", "/var/lib/kubelet/*", "-o", "-name", "*.yaml", "-o", "-name", "*.env", ")", "-print0"),
 )
 # What an API server does without a configuration, so that a restore does the same.
 UNENCRYPTED = b"""\
@@ -28,17 +29,18 @@ resources:
 """
 
 
-def read_settings(connection: Connection, *, timeout: float) -> dict[str, bytes]:
-    """The files of a node by their paths; the API server's encryption keys are where cpkit has them, too."""
-    done = connection.run(LIST, sudo=True, timeout=timeout)
-    paths = [path for path in done.stdout.decode().split("\0") if path]
+def read_settings(connection: Connection, moved: Mapping[str, str], *, timeout: float) -> dict[str, bytes]:
+    """The files of a node by their paths; its encryption keys, and what is `moved`, are where cpkit has them, too."""
+    more = {str(PurePosixPath(path).parent) for path in moved.values()} | ({ETCD_SETTINGS} if moved else set())
+    done = connection.run([*FIND, *more, *SETTINGS], sudo=True, timeout=timeout)
+    paths = sorted({path for path in done.stdout.decode().split("\0") if path})
     if done.rc or API_SERVER not in paths:
         why = done.last_error if done.rc else f"there is no {API_SERVER}"
         raise CpkitError(f"its settings cannot be read: {why}", node=connection.node.name, hint="See: cpkit health")
     held = read_files(connection, paths, timeout=timeout)
     keys = encryption_file(held[API_SERVER].decode())
     held[ENCRYPTION] = read_files(connection, [keys], timeout=timeout)[keys] if keys else UNENCRYPTED
-    return held
+    return held | {usual: held[path] for usual, path in moved.items() if path in held}
 
 
 def encryption_file(manifest: str) -> str:

@@ -133,8 +133,9 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
 
 def _read_settings(connection: Connection, facts: Snapshot) -> dict[str, bytes]:
     """The files of a node that a restore needs, by their paths there."""
-    if facts.plan.layout == "kubeadm":
-        return kubeadm.read_settings(connection, timeout=CALL_TIMEOUT)
+    if facts.plan.layout != "cpkit":
+        moved = etcd.moved_files(connection, timeout=CALL_TIMEOUT) if facts.plan.layout == "kubespray" else {}
+        return kubeadm.read_settings(connection, moved, timeout=CALL_TIMEOUT)
     certificates = facts.nodes[connection.node.name].certificates
     elsewhere = {each.path.replace(".crt", ".key") for each in certificates if each.key == "absent"}
     wanted = [path for path in NODE_FILES if path not in elsewhere]

@@ -8,10 +8,11 @@ from cpkit.backup.archive import Source
 from cpkit.binaries.cache import ETCD, Target, host_arch
 from cpkit.binaries.fetch import fetch
 from cpkit.errors import CpkitError, Refused
+from cpkit.health.quorum import is_starting
 from cpkit.inventory.spec import Cluster
 from cpkit.snapshot import etcd
 from cpkit.snapshot.collect import RestoreFacts, run_program
-from cpkit.snapshot.model import NodeFacts, Snapshot, Unit
+from cpkit.snapshot.model import Snapshot, Unit
 from cpkit.ssh import Connection, connect
 
 UNIT, COPY = "cpkit-read-etcd", "/var/lib/cpkit/read-etcd"
@@ -25,18 +26,15 @@ COPY_TIMEOUT = 6 * 3600.0  # seconds, also for what is done with the copy
 
 def stopped_members(snapshot: Snapshot, only: str = "") -> dict[str, Unit]:
     """The members that have data, by node; none while any member serves, or answers."""
+    if snapshot.plan.layout == "kubespray":
+        return {}  # nothing is ever written to its machines, so no copy either
     known = {name: facts for name, facts in snapshot.control_plane.items() if facts.host and "etcd" in facts.host.units}
     answering = any(not status.error for status in snapshot.etcd.statuses.values())
-    if answering or any(_serves(facts, snapshot.plan.layout) for facts in known.values()):
+    running = [name for name, facts in known.items() if facts.host and facts.host.units["etcd"].running]
+    if answering or not all(is_starting(snapshot, name) for name in running):
         return {}
     units = {name: facts.host.units["etcd"] for name, facts in known.items() if facts.host and facts.host.etcd_data}
     return {name: unit for name, unit in units.items() if only in ("", name)}
-
-
-def _serves(node: NodeFacts, layout: str) -> bool:
-    """Whether its member is past its start, which of a static Pod only its port tells."""
-    running = node.host is not None and node.host.units["etcd"].running
-    return running and (layout == "cpkit" or str(etcd.PORT) in node.served)
 
 
 def choose_stopped(cluster: Cluster, stopped: Mapping[str, Unit]) -> Source:

@@ -16,7 +16,7 @@ from cpkit.errors import CpkitError, Exit, without_secrets
 # Each command: the module beside this one that holds it, as `<command>_app`, and its line of help.
 COMMANDS = {
     "init": ("cluster", "Write a commented inventory."),
-    "adopt": ("cluster", "Find a running cluster of kubeadm's, and write its inventory."),
+    "adopt": ("cluster", "Find a running cluster of kubeadm's or kubespray's, and write its inventory."),
     "schema": ("cluster", "Print the JSON Schema of an inventory's variables."),
     "inventory": ("inventory", "Show what cpkit makes of an inventory."),
     "preflight": ("cluster", "Check machines before a bootstrap."),

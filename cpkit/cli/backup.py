@@ -655,7 +655,7 @@ def etcd(
     from cpkit.operations.restore.checks import RestoreOptions, choose_backup
     from cpkit.operations.restore.restore import abort_restore, restore_etcd
 
-    cluster = load_cluster(inventory, ask_become_pass)
+    cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml, as docs/backup.md shows")
     view = run_view(output)
     asking = confirm_by_name(view, cluster.name, confirm)
     gone = split_names(lost)

@@ -187,7 +187,8 @@ def rotate_certs(
     selected = bool(everything or only or days is not None)
     _refuse_contradictions(cas, pause, csr_dir, selected=selected, recover=recover_expired)
     elsewhere = REQUESTS["kubeadm"] if csr_dir else REMEDIES["kubeadm"].replace_ca() if cas else ""
-    cluster = load_cluster(inventory, ask_become_pass, instead=elsewhere)
+    script = "" if elsewhere else "k8s-certs-renew.sh, on one control-plane node after the other"
+    cluster = load_cluster(inventory, ask_become_pass, instead=elsewhere, kubespray=script)
     if cas:
         options = RotateCaOptions(cas, pause, dry_run, allow_degraded, kubeconfig, merge)
         _rotate_ca(inventory, cluster, options, output, yes=yes)

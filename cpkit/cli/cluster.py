@@ -145,10 +145,11 @@ def adopt(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Find a running cluster of kubeadm's, and write its inventory. Nothing is changed on any machine.
+    """Find a running cluster of kubeadm's or kubespray's, and write its inventory. No machine is changed.
 
-    From then on cpkit shows its health and certificates, takes backups and tests them. kubeadm goes on to change it. A
-    cluster that cpkit cannot look after is refused with the reason, and an inventory that exists is never touched.
+    From then on cpkit shows its health and certificates, takes backups and tests them. One of kubeadm's it also renews,
+    restores and upgrades. A cluster that cpkit cannot look after is refused with the reason, and an inventory that
+    exists is never touched.
     """
     from cpkit.operations.adopt.adopt import AdoptRequest, adopt
     from cpkit.output.adoption import adoption_json, adoption_text
@@ -387,7 +388,9 @@ def reconfigure(
     """
     from cpkit.operations.reconfigure import ReconfigureOptions, reconfigure
 
-    cluster = load_cluster(inventory, ask_become_pass, instead=f"{MANUAL}/kubeadm/kubeadm-reconfigure/")
+    cluster = load_cluster(
+        inventory, ask_become_pass, instead=f"{MANUAL}/kubeadm/kubeadm-reconfigure/", kubespray="upgrade-cluster.yml"
+    )
     options = ReconfigureOptions(split_names(only), dry_run, allow_degraded, remove_timers)
     with run_view(output) as view:
         done = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))
@@ -448,7 +451,7 @@ def reset(
     from cpkit.cli.backup import encryption_wanted
     from cpkit.operations.reset import ResetOptions, reset
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm reset, on each node")
+    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm reset, on each node", kubespray="reset.yml")
     wanted = not no_backup and not dry_run and bool(cluster.spec.backup_store)
     key = encryption_wanted(cluster.spec.backup_recipients) if wanted else None
     options = ResetOptions(no_backup, split_names(lost), key, dry_run)

@@ -183,7 +183,7 @@ def recover(
     from cpkit.cli.backup import restore_summary
     from cpkit.operations.restore.recover_quorum import RecoverOptions, recover_quorum
 
-    cluster = load_cluster(inventory, ask_become_pass)
+    cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml")
     decrypt_with, encrypt_with = _keys(identity, passphrase_file, cluster.spec.backup_recipients)
     options = RecoverOptions(
         store_location_of(store, cluster.spec),

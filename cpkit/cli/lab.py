@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -99,6 +100,18 @@ def web(name: NameArgument = "lab") -> None:
     with run_view() as view:
         address, pods = serve_web(name, view)
     echo(f"The Service web answers at {address}, from {' and '.join(pods)}.")
+
+
+@lab_app.command(epilog=examples("cpkit lab up old && cpkit lab kubeadm old"))
+def kubeadm(name: NameArgument = "lab") -> None:
+    """Have kubeadm make a cluster of a new lab's machines, to try cpkit adopt with."""
+    from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
+    from cpkit.operations.lab.kubeadm_files import KubeadmOptions
+
+    with run_view() as view:
+        seconds = make_kubeadm_cluster(name, KubeadmOptions(), view)
+    echo(f"\nkubeadm made a cluster in {seconds:.0f} s.")
+    echo(f"Next:\n  cpkit adopt {name}-adopted {shlex.join(adopt_options(name))}")
 
 
 @lab_app.command(epilog=examples("cpkit lab operator", "cpkit lab operator t1"))

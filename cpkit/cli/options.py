@@ -105,16 +105,20 @@ def name_left_out(cluster: "Cluster") -> None:
 MANUAL = "https://kubernetes.io/docs/tasks/administer-cluster"
 
 
-def load_cluster(inventory: str, ask: bool, *, instead: str = "") -> "Cluster":
+def load_cluster(inventory: str, ask: bool, *, instead: str = "", kubespray: str = "") -> "Cluster":
     """Load an inventory; prompt for the sudo password if asked to.
 
     `instead` is what to do where kubeadm runs the control plane; without it, the command works there as well.
+    `kubespray` is the playbook or script of that tool which does the same, as cpkit changes none of its clusters.
     """
-    from cpkit.inventory.load import load_inventory, refuse_kubeadm
+    from cpkit.inventory.load import load_inventory
 
     cluster = load_inventory(inventory)
-    if instead:
-        refuse_kubeadm(cluster, instead)
+    tool, why = cluster.spec.cluster_layout, "this works only where cpkit does"
+    if tool == "kubespray" and kubespray:
+        instead, why = f"kubespray's {kubespray}", "its next run would undo what cpkit changes"
+    if tool != "cpkit" and instead:
+        raise Refused(f"{tool} runs the control plane of {cluster.name}, and {why}", hint=f"Instead: {instead}")
     name_left_out(cluster)
     return cluster.with_sudo_password(sudo_password(ask))
 

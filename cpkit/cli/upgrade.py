@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from cpkit.operations.upgrade.upgrade import UpgradeResult
 
 
+KUBESPRAY_UPGRADES = "upgrade-cluster.yml"
 KUBEADM_GOES_BACK = "restore a backup by hand, as docs/backup.md shows"
 
 
@@ -41,7 +42,10 @@ def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat,
     from cpkit.cli.backup import encryption_wanted
     from cpkit.operations.upgrade.upgrade import upgrade
 
-    cluster = load_cluster(inventory, ask, instead="" if options.aim == "upgrade" else KUBEADM_GOES_BACK)
+    if options.aim == "upgrade":
+        cluster = load_cluster(inventory, ask, kubespray=KUBESPRAY_UPGRADES)
+    else:
+        cluster = load_cluster(inventory, ask, instead=KUBEADM_GOES_BACK)
     if cluster.spec.backup_store and not options.no_backup and not options.dry_run:
         options = replace(options, encrypt_with=encryption_wanted(cluster.spec.backup_recipients))
     with run_view(output) as view:
@@ -156,7 +160,7 @@ def plan(
     from cpkit.output.terminal import Terminal
 
     options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
-    _, found = read_and_plan(load_cluster(inventory, ask_become_pass), options)
+    _, found = read_and_plan(load_cluster(inventory, ask_become_pass, kubespray=KUBESPRAY_UPGRADES), options)
     if output == "json":
         echo(json.dumps(upgrade_json(found), indent=2))
     else:

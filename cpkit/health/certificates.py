@@ -1,7 +1,7 @@
 """Check certificates, keys and CA rotation."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from cpkit.health.checks import CHECKS, Finding, Level, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
@@ -34,6 +34,7 @@ FILES = {
         "worker": (AUTHORITIES[0], KUBELET_CLIENT),
     },
 }
+FILES["kubespray"] = FILES["kubeadm"]
 # Port -> the unit that serves there, and the file it serves.
 SERVERS = {
     "2379": ("etcd", f"{PKI}/etcd/server.crt"),
@@ -333,6 +334,7 @@ class Credential:
     used_by: str = ""
     key: str = ""  # match, mismatch, absent, unreadable
     signed_by: str = ""
+    own_ca: str = ""  # that should have signed it; empty where any may
     ports: tuple[str, ...] = ()  # where it is served
     served: Use = ""  # whether the service has loaded it
     accepted: Use = ""  # whether servers accept it
@@ -352,8 +354,7 @@ class Credential:
     @property
     def foreign(self) -> bool:
         """Whether it is signed by another CA than it should be."""
-        checked = self.kind in {"leaf", "kubeconfig"} or self.path in AUTHORITIES
-        return checked and self.signed_by != short_path(ca_file_of(self.path))
+        return self.own_ca not in {"", self.signed_by}
 
     def _ends_within(self, days: float) -> bool:
         return self.days_left is not None and self.days_left <= days
@@ -389,7 +390,8 @@ def _on(node: NodeFacts, now: float) -> Iterator[Credential]:
     if reason := node.host.missing.get("certificates"):
         yield Credential(node.name, "certificates", "unknown", error=reason)
     for certificate in node.certificates:
-        yield _certificate(node, certificate, now)
+        path = node.host.moved.get(certificate.path, certificate.path)
+        yield replace(_certificate(node, certificate, now), path=path)
     for path, key in node.host.keys.items():
         name = short_path(path) if path.startswith(PKI) else f"encryption key {path.partition('#')[2]}"
         used_by = USERS.get(name, "Secrets")
@@ -410,6 +412,7 @@ def _certificate(node: NodeFacts, certificate: Certificate, now: float) -> Crede
 
 def _described(node: NodeFacts, name: str, kind: Kind, certificate: Certificate, now: float) -> Credential:
     ports = tuple(port for port, (_, path) in SERVERS.items() if path == certificate.path)
+    checked = certificate.path in AUTHORITIES or kind in {"leaf", "kubeconfig"}
     return Credential(
         node=node.name,
         name=name,
@@ -424,7 +427,8 @@ def _described(node: NodeFacts, name: str, kind: Kind, certificate: Certificate,
         not_after=certificate.not_after,
         days_left=days_left(certificate, now),
         used_by=USERS.get(name, ""),
-        key=certificate.key if certificate.path in AUTHORITIES or kind in {"leaf", "kubeconfig"} else "",
+        key=certificate.key if checked else "",
+        own_ca=short_path(ca_file_of(certificate.path)) if checked else "",
         signed_by=short_path(certificate.signed_by),
         ports=ports,
         served=_served(node, certificate, ports),

@@ -328,7 +328,7 @@ def machine_free(snapshot: PreflightSnapshot) -> Verdicts:
         text = f"part of a running cluster: {', '.join(filter(None, known))}"
         if facts.marker_name and difference:
             text = f"{difference}; {text}"
-        yield fail(text, advice or (ADOPT if runs.tool == "kubeadm" else ANOTHER), node=state.name)
+        yield fail(text, advice or (ADOPT if runs.tool in {"kubeadm", "kubespray"} else ANOTHER), node=state.name)
 
 
 def leftovers(snapshot: PreflightSnapshot) -> Verdicts:

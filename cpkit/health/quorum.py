@@ -9,7 +9,8 @@ from shlex import quote
 from cpkit.errors import Refused, Unreachable, UsageError
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import most_common
-from cpkit.snapshot.model import Snapshot
+from cpkit.health.remedies import remedies
+from cpkit.snapshot.model import ETCD_CLIENTS, Snapshot
 
 
 class State(StrEnum):
@@ -334,8 +335,17 @@ def _waited(snapshot: Snapshot, member: str) -> float:
     facts = snapshot.control_plane.get(member)
     if not (facts and facts.host and facts.host.etcd_data and "etcd" in facts.host.units):
         return 0.0
-    unit = facts.host.units["etcd"]
-    return facts.host.uptime - unit.started if (unit.state, unit.sub) == ("activating", "start") else 0.0
+    return facts.host.uptime - facts.host.units["etcd"].started if is_starting(snapshot, member) else 0.0
+
+
+def is_starting(snapshot: Snapshot, member: str) -> bool:
+    """Whether a member runs and does not serve yet, which of a static Pod only its port tells."""
+    facts = snapshot.nodes[member]
+    if not (unit := facts.host.units.get("etcd") if facts.host else None):
+        return False
+    if snapshot.plan.layout == "kubeadm":
+        return unit.running and str(ETCD_CLIENTS) not in facts.served
+    return (unit.state, unit.sub) == ("activating", "start")
 
 
 def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
@@ -345,11 +355,11 @@ def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
 
 
 def _way_back(snapshot: Snapshot, member: str) -> str:
-    facts = snapshot.control_plane.get(member)
+    facts, remedy = snapshot.control_plane.get(member), remedies(snapshot)
     if facts is None or facts.host is None:
-        return "the machine does not answer: power it on, or fix its network; then: systemctl start etcd"
+        return f"the machine does not answer: power it on, or fix its network; then: {remedy.start_etcd}"
     if facts.host.etcd_data:
-        return "etcd is down, its data is intact: systemctl start etcd; to see why it stopped: journalctl -u etcd"
+        return f"etcd is down, its data is intact: {remedy.start_etcd}; to see why it stopped: {remedy.logs('etcd')}"
     return "etcd's data is missing: is its disk mounted?"
 
 

@@ -27,6 +27,7 @@ class Remedies:
     fast_disk = "etcd needs a fast disk of its own; slow ones cause elections. cpkit preflight measures it."
     quota = "etcd_quota_backend_bytes"
     odd_members = "See: cpkit node add --help, cpkit node remove --help"
+    start_etcd = "systemctl start etcd"
 
     def logs(self, component: str) -> str:
         return f"systemctl status {component}, journalctl -u {component}"
@@ -81,6 +82,7 @@ class KubeadmRemedies(Remedies):
     fast_disk = "etcd needs a fast disk of its own; slow ones cause elections."
     quota = f"--quota-backend-bytes in {MANIFESTS}/etcd.yaml"
     odd_members = "See: kubeadm join --help, kubeadm reset --help"
+    start_etcd = f"systemctl start kubelet, with {MANIFESTS}/etcd.yaml in its place"
 
     def logs(self, component: str) -> str:
         if component == "kubelet":
@@ -117,7 +119,41 @@ class KubeadmRemedies(Remedies):
         return self.add(node)
 
 
-REMEDIES = {"cpkit": Remedies(), "kubeadm": KubeadmRemedies()}
+class KubesprayRemedies(KubeadmRemedies):
+    """Where kubespray does, whose next run would undo what is changed by hand. Its etcd is a service."""
+
+    install = same_flags = label = "Run kubespray's cluster.yml."
+    quota = "kubespray's etcd_quota_backend_bytes"
+    odd_members = "Add one with kubespray's cluster.yml, or take one out with its remove-node.yml."
+    start_etcd = Remedies.start_etcd
+
+    def logs(self, component: str) -> str:
+        return Remedies.logs(self, component) if component == "etcd" else super().logs(component)
+
+    def restart(self, component: str, node: str) -> str:
+        return Remedies.restart(self, component, node) if component == "etcd" else super().restart(component, node)
+
+    def renew(self, certificate: str) -> str:
+        if certificate.startswith(KUBELET_PKI):
+            return super().renew(certificate)
+        if "etcd" in certificate:
+            return "Run kubespray's cluster.yml with force_etcd_cert_refresh=true. For its file: cpkit certs -o json"
+        return "On one control-plane node after the other, run kubespray's k8s-certs-renew.sh"
+
+    def issue(self, certificate: str) -> str:
+        return self.renew(certificate)
+
+    def recover(self, certificate: str) -> str:
+        return self.renew(certificate)
+
+    def add(self, node: str) -> str:
+        return f"kubespray's remove-node.yml with node={node}, and then its cluster.yml"
+
+    def remove(self, member: MemberRow, leader: str) -> str:
+        return f"on {leader}, etcdctl.sh member remove {member.id}"
+
+
+REMEDIES = {"cpkit": Remedies(), "kubeadm": KubeadmRemedies(), "kubespray": KubesprayRemedies()}
 
 
 def remedies(snapshot: Snapshot) -> Remedies:

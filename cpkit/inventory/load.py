@@ -18,7 +18,7 @@ from typing import Any, get_args
 from pydantic import ValidationError
 
 from cpkit.earlier import knows_variable
-from cpkit.errors import Refused, UsageError
+from cpkit.errors import UsageError
 from cpkit.inventory.spec import (
     HOSTS_FILE,
     PASSWORDS,
@@ -220,13 +220,6 @@ def role_variables(hosts_file: str) -> dict[str, dict[str, Any]]:
         connection = {name: value for name, value in host.connection.items() if name not in PASSWORDS}
         found[host.name] = spec | connection | {"node_address": node.address}
     return found
-
-
-def refuse_kubeadm(cluster: Cluster, instead: str) -> None:
-    """Refuse what works only where cpkit runs the control plane; `instead` is what to do where kubeadm does."""
-    if cluster.spec.cluster_layout == "kubeadm":
-        text = f"kubeadm runs the control plane of {cluster.name}, and this works only where cpkit does"
-        raise Refused(text, hint=f"Instead: {instead}")
 
 
 def load_draft(path: Path, hint: str) -> Cluster:

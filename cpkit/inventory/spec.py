@@ -144,7 +144,7 @@ def store_location(text: str) -> str:
 def data_directory(text: str, info: ValidationInfo) -> str:
     """A directory that the hardening of etcd's unit does not hide; a static Pod of kubeadm's sees any."""
     hidden = re.match("/(home|root|run/user|tmp|var/tmp|dev|proc|sys)(?=/|$)", text)
-    if hidden and info.data.get("cluster_layout") != "kubeadm":
+    if hidden and info.data.get("cluster_layout", "cpkit") == "cpkit":
         mount = f"to use that disk, mount {text} at /var/lib/etcd (mount --bind, and in /etc/fstab)"
         raise ValueError(f"must not be in {hidden.group()}, which etcd's service does not see; {mount}")
     return text
@@ -194,10 +194,10 @@ class ClusterSpec(BaseModel):
         Field(description="HOST or HOST:PORT every client uses. With load balancers, HOST is the VIP they share."),
     ]
     cluster_layout: Annotated[
-        Literal["cpkit", "kubeadm"],
+        Literal["cpkit", "kubeadm", "kubespray"],
         Field(
-            description="How the control plane runs: as services that cpkit installed, or as static Pods of kubeadm, "
-            "which `cpkit adopt` has found."
+            description="How the control plane runs: as services that cpkit installed, or as kubeadm or kubespray "
+            "runs it, which `cpkit adopt` has found."
         ),
     ] = "cpkit"
     cluster_kubernetes_version: Annotated[
@@ -421,7 +421,7 @@ class ClusterSpec(BaseModel):
             return str(table.minors[table.default].kubernetes)
         with _collected():
             version = Version.parse(value)
-            if info.data.get("cluster_layout") != "kubeadm":  # cpkit only reads such a cluster
+            if info.data.get("cluster_layout", "cpkit") == "cpkit":  # any other has the version that it has
                 table.minor(version)
             return str(version)
 
@@ -433,7 +433,7 @@ class ClusterSpec(BaseModel):
 
     @model_validator(mode="after")
     def _etcd_above_its_floor(self) -> "ClusterSpec":
-        if self.cluster_layout == "kubeadm":
+        if self.cluster_layout != "cpkit":
             return self
         floor = version_table().minor(self.kubernetes).etcd_floor
         if self.etcd < floor:

@@ -53,6 +53,11 @@ T = TypeVar("T")
 Progress = Callable[[str], None]
 
 
+def path_on_node(cached: Path) -> str:
+    """Where a lab's machines see a file of the cache."""
+    return f"{ARTIFACTS_ON_NODE}/{cached.relative_to(cache_dir() / 'artifacts')}"
+
+
 def containers(engine: Engine, name: str) -> dict[str, Any]:
     """A lab's containers by node, in any state."""
 

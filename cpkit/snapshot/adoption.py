@@ -9,7 +9,7 @@ from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
 from cpkit.inventory.spec import Node
 from cpkit.snapshot.collect import run_program
-from cpkit.snapshot.etcd import credentials, member_client
+from cpkit.snapshot.etcd import PKI, credentials, member_client
 from cpkit.ssh import connect, fan_out
 
 READ_TIMEOUT = 60.0  # seconds; kubeadm alone may take 20
@@ -97,6 +97,7 @@ class Machine:
     endpoint: str  # in the administrator's kubeconfig
     authority: str  # PEM
     certificate: str  # of the API server
+    pki: str = PKI  # where that folder really is
     missing_keys: tuple[str, ...] = ()
     renewers: tuple[str, ...] = ()  # files by which something else has kubeadm renew certificates
     audit_policy: str = ""
@@ -115,6 +116,11 @@ class Machine:
                 each for each in running if ports & set(re.findall(r":(\d+)", each.flag("listen-client-urls")))
             )
         return running[0] if running else None
+
+    @property
+    def layout(self) -> str:
+        """Who runs it. kubespray has kubeadm keep the keys in a folder of another name."""
+        return "kubespray" if self.host_etcd or self.pki == "/etc/kubernetes/ssl" else "kubeadm"
 
     @property
     def address(self) -> str:

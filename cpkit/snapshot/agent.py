@@ -44,6 +44,13 @@ LOOPBACK = "127.0.0.1"
 REQUEST_TIMEOUT = 4.0
 COMMAND_TIMEOUT = 10.0
 LARGEST_ANSWER = 128 << 20  # bytes; anybody may serve a port here whose service is down
+# Certificates and keys go by the paths that kubeadm gives them. This has those that the node keeps elsewhere.
+MOVED: dict[str, str] = {}
+
+
+def place(usual: str | Path) -> Path:
+    """Return where this node has a certificate or a key."""
+    return Path(MOVED.get(str(usual), usual))
 
 
 def read_text(path: str | Path) -> str:
@@ -154,9 +161,9 @@ def reach(host: str, port: int, times: int) -> Facts:
 def tls_context(ca_file: str, client: str = "") -> ssl.SSLContext:
     """Trust one CA file, and show the certificate at CLIENT.crt and CLIENT.key if there is one."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(ca_file)
+    context.load_verify_locations(place(ca_file))
     if client:
-        context.load_cert_chain(client + ".crt", client + ".key")
+        context.load_cert_chain(place(client + ".crt"), place(client + ".key"))
     return context
 
 
@@ -166,7 +173,7 @@ def unverified_tls_context(client: str = "") -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if client:
-        context.load_cert_chain(client + ".crt", client + ".key")
+        context.load_cert_chain(place(client + ".crt"), place(client + ".key"))
     return context
 
 
@@ -184,16 +191,18 @@ COMPARED_FILES = [
 
 def compared_files(encryption: str) -> dict[str, str]:
     """Digests of the files that must be the same on all nodes; `encryption` is where one of them really is."""
-    places = {path: Path(encryption if path == ENCRYPTION else path) for path in COMPARED_FILES}
-    return {path: sha256(place.read_bytes()) for path, place in places.items() if place.exists()}
+    files = {path: place(encryption if path == ENCRYPTION else path) for path in COMPARED_FILES}
+    return {path: sha256(file.read_bytes()) for path, file in files.items() if file.exists()}
 
 
 def certificates(others: Iterable[str] = ()) -> list[dict[str, str]]:
     """List the public certificates, each with whether its key belongs to it; that of a .pem is in the same file."""
     found = []
     more = [path for path in map(Path, others) if path.exists()]
-    for path in [*sorted([*Path(PKI).glob("*.crt"), *Path(PKI, "etcd").glob("*.crt")]), *more]:
-        pem, key = path.read_text(errors="replace"), path if path.suffix == ".pem" else path.with_suffix(".key")
+    moved = [Path(path) for path in MOVED if path.endswith(".crt") and place(path).exists()]
+    for path in [*sorted({*Path(PKI).glob("*.crt"), *Path(PKI, "etcd").glob("*.crt"), *moved}), *more]:
+        pem = place(path).read_text(errors="replace")
+        key = path if path.suffix == ".pem" else place(path.with_suffix(".key"))
         # The key of a CA that is being replaced belongs to one certificate of the bundle, not always the first.
         blocks = CERTIFICATE.findall(pem) if path.name.endswith("ca.crt") else [pem]
         results = [match_key(block.encode(), key.read_bytes()) for block in blocks] if key.exists() else ["absent"]
@@ -337,7 +346,7 @@ UNITS: dict[str, tuple[str, ...]] = {
 }
 EARLIER_TIMERS = ("cpkit-backup.timer", "cpkit-renewal.timer")
 VERSIONED = {"etcd", "kube-apiserver", *CONTROLLERS, "kubelet", "kube-proxy"}  # by what the inventory asks for
-OWN_FLAGS = {"advertise-address", "bind-address"}  # these may differ between nodes
+OWN_FLAGS = {"advertise-address", "bind-address", "etcd-certfile", "etcd-keyfile"}  # these may differ between nodes
 BEFORE_CHANGE = f"{STATE}/before-change"  # role rollout keeps there what it replaces, until the node is healthy
 SIGNING_KEY = re.compile(r"[\s\0]--cluster-signing-key-file=(\S+)")
 NO_SIGNER = re.compile(r"[\s\0]--controllers=\S*-(?:csrsigning|certificatesigningrequest-signing-controller)\b")
@@ -345,7 +354,7 @@ SECURE_PORT = re.compile(r"--secure-port\W+(\d+)")
 EMULATED = re.compile(r"[\s\0]--emulated-version=(?:kube=)?(\d+\.\d+)")
 POD_RANGE = re.compile(r'"subnet": "([^"]+)"')
 LACKS_ENTRIES = re.compile(r"tocommit\(\d+\) is out of range \[lastIndex\(\d+\)\]")
-PEER_ADDRESS = re.compile(r"--listen-peer-urls=https://([\d.]+):")
+PEER_ADDRESS = re.compile(r"(?:--listen-peer-urls|ETCD_LISTEN_PEER_URLS)=https://([\d.]+):")
 FSYNC = re.compile(r'^etcd_disk_wal_fsync_duration_seconds_bucket\{le="([^"]+)"\} (\S+)', re.MULTILINE)
 
 
@@ -361,14 +370,18 @@ class Services:
     clients = CLIENTS
     certificates: tuple[str, ...] = ()  # beside those in PKI
     kubelet_units: tuple[str, ...] = KUBELET_UNITS
+    kubelet_config = "/var/lib/kubelet/config.yaml"
 
     def __init__(self, _address: str) -> None:
         self.api = LOOPBACK, API  # an address that the API server's certificate names, and its port
 
     def units(self, role: str) -> Facts:
         """Read the state of each service."""
+        return self.states(*UNITS[role], *(self.kubelet_units if role != "load_balancer" else ()))
+
+    def states(self, *names: str) -> Facts:
+        """Read the state of these services."""
         properties = "LoadState,ActiveState,SubState,NRestarts,MainPID,ExecMainStartTimestampMonotonic"
-        names = (*UNITS[role], *(self.kubelet_units if role != "load_balancer" else ()))
         return {
             unit["Id"].replace(".service", ""): {
                 "state": unit["ActiveState"],
@@ -411,10 +424,18 @@ class Services:
             return ""
         return run("journalctl", "--unit=etcd", "--output=cat", "--lines=300")  # a start has about 100
 
+    def etcd_metrics(self) -> str:
+        """Return what etcd tells Prometheus."""
+        return http_get(2381, "/metrics")[1]
+
+    def moved(self) -> dict[str, str]:
+        """Tell where certificates and keys are that kubeadm would have elsewhere."""
+        return {}
+
 
 KUBELET_PKI = "/var/lib/kubelet/pki"
 EMBEDDED_CLIENTS = {
-    f"{name}.conf" if name in ("controller-manager", "scheduler") else name: place for name, place in CLIENTS.items()
+    f"{name}.conf" if name in ("controller-manager", "scheduler") else name: asked for name, asked in CLIENTS.items()
 }
 LOG_END = 1 << 18  # characters of a log that are looked at
 CLUSTER_DNS = re.compile(r"^clusterDNS:\s+- ['\"]?([\d.]+)", re.MULTILINE)
@@ -436,7 +457,7 @@ class StaticPods(Services):
         """Read the state of each static Pod, in systemd's words."""
         pids = host_processes()
         pods = {name: self.pod(name, pids.get(name, 0)) for name in UNITS[role]}
-        return {**pods, **super().units("worker")}
+        return {**pods, **self.states(*self.kubelet_units)}
 
     def pod(self, name: str, pid: int) -> Facts:
         """Read the state of a static Pod."""
@@ -453,7 +474,7 @@ class StaticPods(Services):
     def definition(self, name: str) -> str:
         """Return a static Pod's manifest, which a restore moves aside for a while."""
         places = [f"{CONFIG}/{folder}/{name}.yaml" for folder in ("manifests", "held-by-cpkit")]
-        return next((place for place in places if Path(place).exists()), places[0])
+        return next((path for path in places if Path(path).exists()), places[0])
 
     def component(self, name: str, pid: int) -> Facts:
         """Read a component's version, which is a part of its image's name."""
@@ -469,7 +490,7 @@ class StaticPods(Services):
 
     def dns(self, address: str) -> str:
         """Return the DNS server that the kubelet gives to Pods: not every cluster has it at the usual address."""
-        found = CLUSTER_DNS.search(read_text("/var/lib/kubelet/config.yaml"))
+        found = CLUSTER_DNS.search(read_text(self.kubelet_config))
         return found.group(1) if found else address
 
     def outdated(self) -> list[str]:
@@ -481,6 +502,58 @@ class StaticPods(Services):
     def etcd_log(self) -> str:
         """Return the last messages of etcd's last containers."""
         return "".join(read_text(path)[-LOG_END:] for path in pod_logs("etcd"))
+
+
+ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service
+
+
+def etcd_files(settings: str) -> dict[str, str]:
+    """Tell by the settings of an etcd's service where its certificates and keys are."""
+    given = dict(re.findall(r"^(ETCD\w+)=['\"]?(/[^'\"\s]+)", settings, re.MULTILINE))
+    authority, server = given.get("ETCD_TRUSTED_CA_FILE", ""), (given.get("ETCD_CERT_FILE"), given.get("ETCD_KEY_FILE"))
+    client = given.get("ETCDCTL_CERT"), given.get("ETCDCTL_KEY")
+    pairs = {
+        "ca": (authority, re.sub(r"(\.\w+)$", r"-key\1", authority)),
+        "server": server,
+        "peer": (given.get("ETCD_PEER_CERT_FILE"), given.get("ETCD_PEER_KEY_FILE")),
+        "healthcheck-client": client if all(client) else server,
+    }
+    files = {f"{PKI}/etcd/{name}.crt": certificate for name, (certificate, _) in pairs.items()}
+    files.update({f"{PKI}/etcd/{name}.key": key for name, (_, key) in pairs.items()})
+    return {usual: path for usual, path in files.items() if path}
+
+
+class Kubespray(StaticPods):
+    """Static Pods, and unless kubespray was told otherwise, etcd as a service with a CA in a folder of its own."""
+
+    kubelet_config = f"{CONFIG}/kubelet-config.yaml"
+
+    def is_service(self, name: str) -> bool:
+        """Tell whether a component is none of the static Pods."""
+        return name == "etcd" and Path(ETCD_SETTINGS).exists()
+
+    def pod(self, name: str, pid: int) -> Facts:
+        """Read the state of a static Pod, or of etcd's service."""
+        return self.states(name)[name] if self.is_service(name) else super().pod(name, pid)
+
+    def definition(self, name: str) -> str:
+        """Return a static Pod's manifest, or etcd's settings; these name no version, which etcd tells itself."""
+        return ETCD_SETTINGS if self.is_service(name) else super().definition(name)
+
+    def etcd_log(self) -> str:
+        """Return the last messages of etcd."""
+        return Services.etcd_log(self) if self.is_service("etcd") else super().etcd_log()
+
+    def etcd_metrics(self) -> str:
+        """Ask as a client, as there is no port for metrics alone."""
+        return http_get(2379, "/metrics", unverified_tls_context(f"{PKI}/etcd/healthcheck-client"))[1]
+
+    def moved(self) -> dict[str, str]:
+        """Tell where the certificates and keys are that etcd's CA has issued."""
+        found = etcd_files(read_text(ETCD_SETTINGS))
+        for kind, path in re.findall(r"--etcd-(cert|key)file=(\S+)", read_text(self.definition("kube-apiserver"))):
+            found[f"{PKI}/apiserver-etcd-client.{'crt' if kind == 'cert' else kind}"] = path
+        return found
 
 
 def host_processes() -> dict[str, int]:
@@ -507,7 +580,7 @@ def pod_logs(name: str) -> list[Path]:
     return sorted(found, key=lambda path: (path.stat().st_mtime, int(path.stem)))
 
 
-LAYOUTS = {"cpkit": Services, "kubeadm": StaticPods}
+LAYOUTS = {"cpkit": Services, "kubeadm": StaticPods, "kubespray": Kubespray}
 
 
 def services(role: str, runs: Services) -> Facts:
@@ -677,9 +750,9 @@ def ask_dns(server: str, name: str) -> str:
     return "" if answer[7] else f"it has no address for {name}"
 
 
-def fsync_histogram() -> dict[str, float]:
+def fsync_histogram(runs: Services) -> dict[str, float]:
     """Return how long etcd's log took to reach the disk."""
-    return {bound: float(count) for bound, count in FSYNC.findall(http_get(2381, "/metrics")[1])}
+    return {bound: float(count) for bound, count in FSYNC.findall(runs.etcd_metrics())}
 
 
 def lost_address(unit: str) -> str:
@@ -862,9 +935,9 @@ def loopback_dns() -> str:
     return found
 
 
-def pods_lack_dns() -> str:
+def pods_lack_dns(kubelet_config: str) -> str:
     """Return why Pods have no server to ask for names outside the cluster; empty if they have one."""
-    named = re.search(r"^resolvConf: ['\"]?([^'\"\s]+)", read_text("/var/lib/kubelet/config.yaml"), re.MULTILINE)
+    named = re.search(r"^resolvConf: ['\"]?([^'\"\s]+)", read_text(kubelet_config), re.MULTILINE)
     if not named:
         return ""
     servers = re.findall(r"^nameserver\s+(\S+)", read_text(named.group(1)), re.MULTILINE)
@@ -1022,6 +1095,7 @@ def health(
     """Read what health judges, for so many seconds; what fails or is late is named in `missing`."""
     began = time.time()
     runs = LAYOUTS[layout](address)
+    MOVED.update(runs.moved() if role == "control_plane" else {})
     tasks: dict[tuple[str, str], Callable[[], Any]] = {
         ("services", ""): partial(services, role, runs),
         ("files", ""): lambda: compared_files(runs.encryption()),
@@ -1040,13 +1114,13 @@ def health(
         tasks["overruled", ""] = overruled
         tasks["dropped_forwards", ""] = dropped_forwards
         tasks["connections", ""] = connections
-        tasks["pods_lack_dns", ""] = pods_lack_dns
+        tasks["pods_lack_dns", ""] = partial(pods_lack_dns, runs.kubelet_config)
         tasks["served", "10250"] = partial(served_certificate, *SERVERS["10250"], address)
     if role == "control_plane":
         tasks["kube_nodes", ""] = partial(kube_nodes, runs.api)
         tasks["without_kubelet", ""] = without_kubelet
         tasks["earlier_timers", ""] = earlier_timers
-        tasks["fsync", ""] = fsync_histogram
+        tasks["fsync", ""] = partial(fsync_histogram, runs)
         tasks["keys", ""] = lambda: keys(runs.encryption())
         tasks["rotation", ""] = rotation
         tasks["outdated", ""] = runs.outdated
@@ -1074,7 +1148,7 @@ def health(
                 tasks["peers", f"{peer}:{port}"] = partial(dial, where, runs.port(port))
     facts, missing = in_parallel(tasks, seconds)
     public: Facts = {name: facts.pop(name) for name in ("certificates", "served") if name in facts}
-    host = {**facts.pop("services", {}), **facts, "missing": missing, "uptime": time.monotonic()}
+    host = {**facts.pop("services", {}), **facts, "moved": MOVED, "missing": missing, "uptime": time.monotonic()}
     host["cluster"] = cluster_marker()["name"]
     return {"clock": [began, time.time()], "host": host, **public}
 
@@ -1098,7 +1172,7 @@ LEFTOVER_UNITS = ("etcd", "kube-apiserver", "kubelet", "haproxy", "keepalived", 
 # Whose cluster a machine belongs to, by a file that only this tool leaves. Kubespray uses kubeadm.
 MAKERS = (
     ("/etc/cpkit/cluster.json", "cpkit"),
-    ("/etc/etcd.env", "kubespray"),
+    (ETCD_SETTINGS, "kubespray"),
     (f"{CONFIG}/ssl", "kubespray"),
     ("/var/lib/kubelet/kubeadm-flags.env", "kubeadm"),
 )

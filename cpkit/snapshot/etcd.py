@@ -6,11 +6,12 @@ from dataclasses import dataclass, field, replace
 from threading import Condition
 from time import monotonic
 
-from cpkit.errors import CpkitError
+from cpkit.errors import CpkitError, Unreachable
 from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.spec import Node
-from cpkit.ssh import Connection, connect, read_files
+from cpkit.snapshot.agent import ETCD_SETTINGS, etcd_files
+from cpkit.ssh import LARGEST_FILES, Connection, connect, read_files
 
 
 class CommonRevision:
@@ -122,7 +123,18 @@ class Credentials:
 
 def credentials(connection: Connection, *, timeout: float) -> Credentials:
     """The node's health-check certificate and what it is trusted by."""
-    return Credentials(*read_files(connection, FILES, timeout=timeout).values())
+    try:
+        return Credentials(*read_files(connection, FILES, timeout=timeout).values())
+    except CpkitError as error:
+        if isinstance(error, Unreachable) or not (moved := moved_files(connection, timeout=timeout)):
+            raise
+    return Credentials(*read_files(connection, [moved.get(path, path) for path in FILES], timeout=timeout).values())
+
+
+def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
+    """Where an etcd that kubespray has installed has its certificates and keys, by the paths that kubeadm has."""
+    done = connection.run(["cat", ETCD_SETTINGS], sudo=True, timeout=timeout, limit=LARGEST_FILES)
+    return etcd_files(done.stdout.decode(errors="replace"))
 
 
 @contextmanager

@@ -137,21 +137,23 @@ def cluster(api: Api) -> Facts:
         name: api.get(f"/api/v1/namespaces/kube-system/configmaps/{name}").get("data", {})
         for name in ("kubeadm-config", "kube-proxy")
     }
-    dns = api.get("/api/v1/namespaces/kube-system/services/kube-dns")
+    services = (api.get(f"/api/v1/namespaces/kube-system/services/{name}") for name in ("kube-dns", "coredns"))
+    dns, nodes = next(filter(None, services), None), api.get("/api/v1/nodes")["items"]
     return {
-        "nodes": [node(each) for each in api.get("/api/v1/nodes")["items"]],
+        "nodes": [node(each) for each in nodes],
         "kubeadm": maps["kubeadm-config"].get("ClusterConfiguration", ""),
         "kube_proxy": maps["kube-proxy"].get("config.conf", ""),
         "dns": dns["spec"].get("clusterIP", "") if dns else "",
-        "managers": managers(api),
+        "managers": managers(api, nodes),
     }
 
 
-def managers(api: Api) -> list[str]:
-    """Find workloads that drain, restart or upgrade nodes, by the names that their own manuals give them."""
+def managers(api: Api, nodes: list[Facts]) -> list[str]:
+    """Find what drains, restarts, replaces or upgrades nodes, by the names that its own manual gives."""
     asked = {"daemonsets": "kured", "deployments": "system-upgrade-controller"}
     paths = {name: f"/apis/apps/v1/{kind}?fieldSelector=metadata.name={name}" for kind, name in asked.items()}
-    return [name for name, path in paths.items() if api.get(path)["items"]]
+    owned = any("cluster.x-k8s.io/machine" in each["metadata"].get("annotations", {}) for each in nodes)
+    return [name for name, path in paths.items() if api.get(path)["items"]] + (["Cluster API"] if owned else [])
 
 
 def renewers() -> list[str]:
@@ -192,20 +194,19 @@ def main(whole: bool) -> Facts:
     found = processes()
     servers, kubelets = found.get("kube-apiserver", []), found.get("kubelet", [])
     arguments = servers[0]["arguments"] if servers else []
+    host_etcd = Path("/etc/etcd.env").exists()  # with a CA of its own
+    authorities = ("ca", "front-proxy-ca", *(() if host_etcd else ("etcd/ca",)))
     facts: Facts = {
         "tool": next((name for program, name in OTHER_TOOLS.items() if program in found), ""),
         "installed_by_cpkit": Path("/etc/cpkit/cluster.json").exists(),
-        "host_etcd": Path("/etc/etcd.env").exists(),
+        "host_etcd": host_etcd,
+        "pki": os.path.realpath(PKI),
         "processes": {name: found.get(name, []) for name in COMPONENTS},
         "kubelet": read_text(flag(kubelets[0]["arguments"], "config")) if kubelets else "",
         "endpoint": (re.findall(r"^\s*server:\s*(\S+)", read_text(ADMIN), re.MULTILINE) or [""])[0],
         "authority": read_text(f"{PKI}/ca.crt"),
         "certificate": read_text(f"{PKI}/apiserver.crt"),
-        "missing_keys": [
-            path
-            for path in (f"{PKI}/{ca}.key" for ca in ("ca", "front-proxy-ca", "etcd/ca"))
-            if not Path(path).exists()
-        ],
+        "missing_keys": [path for path in (f"{PKI}/{ca}.key" for ca in authorities) if not Path(path).exists()],
         "renewers": renewers(),
         "audit_policy": seen_by(servers[0], flag(arguments, "audit-policy-file")) if servers else "",
     }

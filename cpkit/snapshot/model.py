@@ -161,6 +161,7 @@ class Host:
     leases: dict[str, Lease] = field(default_factory=dict)
     clients: dict[str, Probe] = field(default_factory=dict)  # client certificate -> the answer of the server it is for
     keys: dict[str, Key] = field(default_factory=dict)  # path, or path#name
+    moved: dict[str, str] = field(default_factory=dict)  # kubeadm's path of a certificate or key -> where it is here
     rotation: Rotation | None = None
     outdated: tuple[str, ...] = ()  # controllers that still use a kubeconfig of before its renewal
     disk: Disk | None = None  # of etcd's data directory

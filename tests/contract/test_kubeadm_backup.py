@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.backup.archive import archive_name, without_secrets
-from cpkit.backup.kubeadm import LIST, encryption_file
+from cpkit.backup.kubeadm import FIND, SETTINGS, encryption_file
 from cpkit.errors import CpkitError
 from tests.unit.cases import cases
 
@@ -66,7 +66,7 @@ def test_settings_are_listed_without_what_is_large_or_of_earlier_upgrades(tmp_pa
         (tmp_path / name).write_text("-")
     (tmp_path / "etc/kubernetes/snapshot.db").write_bytes(bytes(2 << 20))
     (tmp_path / "etc/kubernetes/pki").symlink_to("ssl")  # as kubespray does
-    command = [f"{tmp_path}{word}" if word.startswith("/") else word for word in LIST]
+    command = [f"{tmp_path}{word}" if word.startswith("/") else word for word in (*FIND, *SETTINGS)]
     found = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split("\0")
     listed = {path.removeprefix(f"{tmp_path}/") for path in found if path}
     assert listed == {*wanted, "etc/kubernetes/pki/ca.key"}

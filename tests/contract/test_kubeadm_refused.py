@@ -78,8 +78,22 @@ def test_a_command_refuses_and_names_another(inventory: Path, words: str) -> Non
     assert refused.value.hint.startswith("Instead: ")
 
 
-@pytest.mark.parametrize("playbook", ["site", "upgrade"])
-def test_a_playbook_refuses_without_cpkit_as_well(inventory: Path, playbook: str) -> None:
+CARE = ("rotate-certs", "upgrade plan", "upgrade rolling --to 1.37", "restore etcd", "etcd recover")
+
+
+@pytest.mark.parametrize("words", [*REFUSED, *CARE])
+def test_nothing_changes_a_cluster_of_kubespray(inventory: Path, words: str) -> None:
+    inventory.write_text(inventory.read_text().replace("kubeadm", "kubespray"))
+    with pytest.raises(Refused, match="kubespray runs the control plane of prod") as refused:
+        invoke(app, *words.split(), "-i", str(inventory))
+    assert refused.value.hint.startswith("Instead: kubespray's " if words in CARE else "Instead: ")
+
+
+@pytest.mark.parametrize(
+    ("tool", "playbook"), [("kubeadm", "site"), ("kubeadm", "upgrade"), ("kubespray", "kubeadm_upgrade")]
+)
+def test_a_playbook_refuses_without_cpkit_as_well(inventory: Path, tool: str, playbook: str) -> None:
+    inventory.write_text(inventory.read_text().replace("kubeadm", tool))
     done = subprocess.run(
         [ansible.program(), "-i", inventory, ansible_root() / f"playbooks/{playbook}.yml"],
         env=os.environ | {"ANSIBLE_CONFIG": str(ansible.configuration()), "ANSIBLE_NOCOLOR": "1"},
@@ -88,4 +102,4 @@ def test_a_playbook_refuses_without_cpkit_as_well(inventory: Path, playbook: str
         timeout=120,
         check=False,
     )
-    assert "kubeadm runs the control plane of prod" in " ".join(done.stdout.split())
+    assert f"{tool} runs the control plane of prod" in " ".join(done.stdout.split())

@@ -12,17 +12,14 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Endpoint
+from cpkit.operations.lab.kubeadm import adopt_options
 from cpkit.waiting import wait_for
-from tests.e2e.kubeadm import kubeadm_cluster
+from tests.e2e.kubeadm import STATE, kubeadm_cluster, problems, succeed
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
 pytestmark = pytest.mark.long
 
 API_PORT = 7443
-STATE = (
-    "pidof etcd kube-apiserver kube-controller-manager kube-scheduler kubelet; "
-    "find /etc /opt /usr/local /var/lib -maxdepth 1; find /etc /opt /usr/local -printf '%p %T@\\n' | sha256sum"
-)
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 
 
@@ -35,15 +32,7 @@ def lab(make_lab: LabFactory) -> Lab:
 
 def adopt(lab: Lab, folder: Path, *more: str) -> subprocess.CompletedProcess[str]:
     """Adopt a lab's cluster, of which one node is named."""
-    key = lab.inventory.parent / "id_ed25519"
-    way = ("--user", "admin", "--key", str(key), "--ssh-args", f"-o UserKnownHostsFile={lab.inventory}/known_hosts")
-    return run_cpkit("adopt", str(folder), "--host", f"cp1={lab.address('cp1')}", *way, "-o", "json", *more)
-
-
-def succeed(*words: str) -> str:
-    done = run_cpkit(*words)
-    assert done.returncode == Exit.OK, done.stdout + done.stderr
-    return done.stdout
+    return run_cpkit("adopt", str(folder), *adopt_options(lab.name), "-o", "json", *more)
 
 
 def test_an_adopted_cluster_has_a_proven_backup_and_is_unchanged(lab: Lab, tmp_path: Path) -> None:
@@ -63,10 +52,7 @@ def test_an_adopted_cluster_has_a_proven_backup_and_is_unchanged(lab: Lab, tmp_p
     recipient = re.findall(r"age1\w+", succeed("backup", "key", identity))[0]
     succeed("backup", "etcd", "-i", str(prod), "--store", store, "--recipient", recipient)
     succeed("backup", "verify", "latest", "--store", store, "--identity", identity, "--drill")
-    health = json.loads(run_cpkit("health", "-i", str(prod), "-o", "json").stdout)
-    # The cluster has no DNS.
-    wrong = {each["check"] for each in health["findings"] if each["level"] not in {"ok", "warn"}}
-    assert wrong == {"dns.answers"}
+    assert problems(prod) == {}
     assert {node.name: lab.on(node.name, STATE) for node in made.nodes} == before
 
 

@@ -14,19 +14,21 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Node
+from cpkit.operations.lab.kubeadm import adopt_options, offer_version
+from cpkit.operations.lab.kubeadm_files import PAUSE
 from cpkit.pki import kubeadm
 from cpkit.pki.authorities import CLUSTER_CA
 from cpkit.pki.leaves import NodeIdentity, Renewal
 from cpkit.ssh import connect
 from cpkit.versions import version_table
 from cpkit.waiting import wait_for
-from tests.e2e.kubeadm import KUBECTL, PAUSE, kubeadm_cluster, offer_packages, offer_version
-from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
+from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster, offer_packages, problems, succeed
+from tests.e2e.lab import Lab, LabFactory, run_cpkit
 from tests.e2e.load import load
 
 pytestmark = pytest.mark.long
 
-API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
+SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 LEFTOVERS = "ls -d /var/lib/cpkit/previous /run/cpkit/lock.json 2>/dev/null || true"
 DEPLOYMENT = f"""\
 kubectl="{KUBECTL}"
@@ -40,7 +42,9 @@ $kubectl create serviceaccount kept
 @pytest.fixture(scope="module")
 def lab(make_lab: LabFactory) -> Lab:
     made = make_lab(nodes=3, workers=1, balancers=1)
-    kubeadm_cluster(made)
+    issuers = [{"name": "service-account-issuer", "value": f"https://{name}.example"} for name in ("new", "old")]
+    kubeadm_cluster(made, apiServer={"extraArgs": issuers})
+    made.on("cp1", f"sed -i 's/^\\( *\\)- --leader-elect=true/&\\n\\1- --v=2/' {SCHEDULER}")  # as people do
     made.on("cp1", DEPLOYMENT)
     now = load_inventory(made.inventory).spec.kubernetes
     offer_packages(made, "wk1", now)  # the control plane has its programs as files
@@ -53,10 +57,7 @@ def lab(make_lab: LabFactory) -> Lab:
 def inventory(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> str:
     """The inventory of the adopted cluster."""
     folder = tmp_path_factory.mktemp("inventories") / lab.name
-    key = lab.inventory.parent / "id_ed25519"
-    way = ("--user", "admin", "--key", str(key), "--ssh-args", f"-o UserKnownHostsFile={lab.inventory}/known_hosts")
-    done = run_cpkit("adopt", str(folder), "--host", f"cp1={lab.address('cp1')}", *way)
-    assert done.returncode == Exit.OK, done.stderr
+    succeed("adopt", str(folder), *adopt_options(lab.name))
     return str(folder)
 
 
@@ -93,11 +94,26 @@ def certificates(inventory: str) -> dict[tuple[str, str], dict[str, Any]]:
     return {(each["node"], each["name"]): each for each in listed if each["name"] in kubeadm.KUBEADM_LEAVES}
 
 
-def succeed(*words: str) -> str:
-    done = run_cpkit(*words, timeout=TIMEOUT)
-    assert done.returncode == Exit.OK, done.stdout + done.stderr
-    print(done.stdout)  # noqa: T201 - a measurement
-    return done.stdout
+def killed_at_each_step(*words: str) -> list[str]:
+    """Kill a command in each step that changes a machine, and run it again, until it ends; return where it died."""
+    command, killed = [sys.executable, "-m", "cpkit", *words, "-o", "json"], []
+    while True:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            assert process.stdout
+            step, said = "", []
+            for line in process.stdout:
+                said.append(line)
+                event = json.loads(line) if line.startswith("{") else {}
+                step = event.get("step", step)
+                place = f"{step}: {event.get('task')}" if words[0] == "restore" else step  # whose tasks are its stages
+                if event.get("state") == "changed" and place not in killed:
+                    killed.append(place)
+                    process.kill()
+                    break
+        if process.returncode != -signal.SIGKILL:
+            assert process.returncode == Exit.OK, f"after {killed}: {''.join(said[-8:])}"
+            print("killed at", killed)  # noqa: T201 - a measurement
+            return killed
 
 
 def started(lab: Lab, *programs: str) -> dict[str, str]:
@@ -134,6 +150,7 @@ def test_certificates_are_renewed_with_all_they_say_while_everything_runs(
         assert (new["serial"] == old["serial"]) == (place[1] == kubeadm.KUBELET)
     assert started(lab, "etcd", "kube-apiserver") == running, "these read their certificates without a restart"
     assert restarts(lab) == "0 0 0"
+    assert "--v=2" in lab.on("cp1", "pgrep --list-full kube-scheduler")
     assert {lab.on(node, LEFTOVERS) for node in running} == {""}
     assert "no certificates need renewal" in succeed("rotate-certs", "-i", inventory, "--yes")
     check_what_was_there(lab, token)
@@ -141,16 +158,15 @@ def test_certificates_are_renewed_with_all_they_say_while_everything_runs(
 
 def test_a_killed_renewal_is_resumed(lab: Lab, inventory: str) -> None:
     before = certificates(inventory)
-    command = [sys.executable, "-m", "cpkit", "rotate-certs", "-i", inventory, "--all", "--yes"]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        assert process.stderr
-        assert any("Renew certificates  changed" in line for line in process.stderr)
-        process.send_signal(signal.SIGKILL)
-    succeed("rotate-certs", "-i", inventory, "--all", "--yes")
+    assert len(killed_at_each_step("rotate-certs", "-i", inventory, "--all", "--yes")) >= 3
     after = certificates(inventory)
     assert all(
         after[place]["serial"] != each["serial"] for place, each in before.items() if place[1] != kubeadm.KUBELET
     )
+
+
+def is_being_upgraded(lab: Lab) -> bool:
+    return any(lab.on(node, "pgrep --full '^kubeadm upgrade apply' || true") for node in ("cp1", "cp2", "cp3"))
 
 
 def test_kubeadm_upgrades_each_node_between_the_checks(
@@ -158,10 +174,18 @@ def test_kubeadm_upgrades_each_node_between_the_checks(
 ) -> None:
     assert backup_key.exists(), "a backup is taken first"
     newest = [*version_table().minors.values()][-1].kubernetes
-    offer_version(lab, newest)
+    offer_version(load_inventory(inventory), newest)
     offer_packages(lab, "wk1", newest)
+    words = ["upgrade", "rolling", "-i", inventory, "--to", str(newest), "--yes"]
+    refused = run_cpkit(*words)
+    assert refused.returncode == Exit.REFUSED
+    assert "--v=2" in refused.stdout + refused.stderr
+    words.append("--discard-changes")
     with load(kubeconfig) as clients:
-        succeed("upgrade", "rolling", "-i", inventory, "--to", str(newest), "--yes")
+        with subprocess.Popen([sys.executable, "-m", "cpkit", *words]) as process:  # kubeadm goes on without it
+            assert wait_for(lambda: is_being_upgraded(lab), bool, timeout=300, pause=2)
+            process.kill()
+        assert len(killed_at_each_step(*words)) >= 6, "two more nodes of the control plane, and four kubelets"
     print(clients)  # noqa: T201 - a measurement
     assert clients.lost_writes() == {}
     nodes = json.loads(kubectl(lab, "get nodes --output=json"))["items"]
@@ -169,6 +193,7 @@ def test_kubeadm_upgrades_each_node_between_the_checks(
     assert not any(each["spec"].get("unschedulable") for each in nodes)
     for node in load_inventory(lab.inventory).control_plane:
         assert lab.on(node.name, f"{KUBECTL} --server=https://{node.address}:6443 version").count(str(newest)) == 2
+        assert lab.on(node.name, "pgrep --list-full kube-apiserver").count("--service-account-issuer=") == 2
     packages = "dpkg-query --show --showformat='${db:Status-Want} ${Version} ' kubeadm kubelet kubectl"
     assert lab.on("wk1", packages).split() == ["hold", f"{newest}-1.1"] * 3
     assert load_inventory(inventory).spec.kubernetes == newest
@@ -182,12 +207,7 @@ def test_a_backup_is_restored_also_after_the_restore_was_killed(
     succeed("backup", "etcd", "-i", inventory)
     kubectl(lab, "create configmap after")
     words = ("restore", "etcd", "-i", inventory, "--identity", str(backup_key), "--confirm", lab.name, "--no-backup")
-    command = [sys.executable, "-m", "cpkit", *words]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        assert process.stderr
-        assert any("Stop etcd and replace the old data" in line for line in process.stderr)
-        process.send_signal(signal.SIGKILL)
-    succeed(*words)
+    assert any("Stop etcd and replace the old data" in place for place in killed_at_each_step(*words))
     assert kubectl(lab, "get configmaps --output=name").split() == ["configmap/before", "configmap/kube-root-ca.crt"]
     assert {lab.on(node, "ls /etc/kubernetes/held-by-cpkit") for node in ("cp1", "cp2", "cp3")} == {""}
     check_what_was_there(lab, token)
@@ -215,14 +235,13 @@ def test_what_the_last_member_has_is_saved_when_nothing_answers(lab: Lab, invent
     assert saved["revision"] >= int(written)
     assert "cp1" in saved["source"]["node"]
     assert lab.on("cp1", "pidof etcd"), "it still waits for the others"
-    assert lab.on("cp1", "ls /var/lib/cpkit") == ""
+    assert "read-etcd" not in lab.on("cp1", "ls /var/lib/cpkit")
+    planned = run_cpkit("etcd", "recover", "-i", inventory, "--identity", str(backup_key), "--dry-run")
+    assert "bring cp2 and cp3 back" in planned.stderr
     succeed("backup", "verify", "latest", "-i", inventory, "--identity", str(backup_key), "--drill")
     for node in ("cp2", "cp3"):
         lab.node_command("start", node)
-    healthy = wait_for(
-        lambda: run_cpkit("health", "-i", inventory).returncode, lambda code: code == Exit.OK, timeout=300
-    )
-    assert healthy == Exit.OK
+    assert wait_for(lambda: problems(inventory), lambda found: not found, timeout=300) == {}
 
 
 def expire(lab: Lab) -> None:

@@ -6,20 +6,18 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.waiting import wait_for
-from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster
-from tests.e2e.lab import Lab, LabFactory, run_cpkit
+from tests.e2e.kubeadm import KUBECTL, problems
+from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
 
 pytestmark = pytest.mark.long
 
 MANIFESTS = "/etc/kubernetes/manifests"
-LACKS = {"dns.answers"}  # the lab's cluster has none
 KEYS = """\
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
@@ -34,7 +32,8 @@ resources:
 @pytest.fixture(scope="module")
 def lab(make_lab: LabFactory) -> Lab:
     made = make_lab(nodes=3, workers=1, balancers=0)
-    kubeadm_cluster(made)
+    done = run_cpkit("lab", "kubeadm", made.name, timeout=TIMEOUT)
+    assert done.returncode == Exit.OK, done.stderr
     return made
 
 
@@ -46,14 +45,6 @@ def inventory(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Path:
     with (folder / "group_vars/all.yml").open("a") as file:
         file.write("\ncluster_layout: kubeadm\n")
     return folder
-
-
-def problems(inventory: Path) -> dict[tuple[str, str], str]:
-    """What keeps the cluster from being healthy, by check and node, without what it lacks from the start."""
-    done = run_cpkit("health", "-i", str(inventory), "-o", "json")
-    found: list[dict[str, Any]] = json.loads(done.stdout)["findings"]
-    bad = [each for each in found if each["level"] in {"fail", "unknown"} and each["check"] not in LACKS]
-    return {(each["check"], each["node"]): f"{each['text']}\n{each['hint']}" for each in bad}
 
 
 def kubectl(lab: Lab, words: str) -> str:
@@ -70,6 +61,12 @@ def restart_api_servers(lab: Lab, inventory: Path, change: str) -> None:
 
 def test_nothing_is_wrong_with_a_new_cluster(inventory: Path) -> None:
     assert problems(inventory) == {}
+
+
+def test_no_second_cluster_is_made_of_the_same_machines(lab: Lab) -> None:
+    done = run_cpkit("lab", "kubeadm", lab.name)
+    assert done.returncode == Exit.REFUSED
+    assert "cp1: it is part of a cluster already" in done.stderr
 
 
 def test_a_stopped_static_pod_is_found_and_closes_the_gate(lab: Lab, inventory: Path) -> None:

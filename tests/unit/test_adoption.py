@@ -66,9 +66,11 @@ def without(machine: Machine, component: str) -> Machine:
             "its API server uses a second etcd, which no backup would have: /events#https://10.203.2.11:2382",
         ),
         (without(CP1, "etcd"), "its API server uses an external etcd, https://127.0.0.1:2379"),
+        (given(CP1, "etcd", pod=False), "etcd runs as a service, and not as a static Pod"),
+        (replace(without(CP1, "kube-apiserver"), host_etcd=True), "it has a member of etcd, but no kube-apiserver"),
         (
-            replace(given(CP1, "etcd", pod=False), host_etcd=True),
-            "etcd runs as a service, as kubespray installs it, and not as a static Pod",
+            replace(given(CP1, "kube-apiserver", "--etcd-servers-overrides=/events#a,/secrets#b"), host_etcd=True),
+            "its API server uses a second etcd, which no backup would have: /events#a,/secrets#b",
         ),
         (
             given(CP1, "kube-apiserver", "--client-ca-file=/var/lib/minikube/certs/ca.crt"),
@@ -86,6 +88,14 @@ def test_a_node_of_kubeadm_is_not_refused() -> None:
     assert not [*refusals.refuse_machine("cp1", CP1), *refusals.refuse_external_etcd("cp1", CP1, CLUSTER)]
     assert not [*refusals.refuse_unmatched(CLUSTER, ROWS), *refusals.refuse_addresses(CLUSTER, "10.96.0.0/12")]
     assert not [*refusals.refuse_stranger("cp1", CP1, ("10.203.2.11",), CP1)]
+
+
+@pytest.mark.parametrize("service", [True, False])
+def test_a_node_of_kubespray_is_told_from_one_of_kubeadm(service: bool) -> None:
+    machine = given(CP1, "kube-apiserver", "--client-ca-file=/etc/kubernetes/ssl/ca.crt")
+    machine = replace(given(machine, "etcd", pod=not service), host_etcd=service, pki="/etc/kubernetes/ssl")
+    assert not [*refusals.refuse_machine("cp1", machine)]
+    assert settings_of({"cp1": machine}, CLUSTER).values["cluster_layout"] == "kubespray"
 
 
 def test_an_etcd_beside_that_of_the_cluster_is_not_taken_for_it() -> None:

@@ -101,6 +101,13 @@ def test_a_fault_is_found_and_the_advice_works_there(check: str, node: str, word
     assert [each for each in bad if not each.hint or USELESS.search(each.hint)] == []
 
 
+@cases(("check", "node", "words", "edit"), CASES)
+def test_no_advice_has_cpkit_change_a_cluster_of_kubespray(check: str, node: str, words: str, edit: Edit) -> None:
+    found = judge(snapshot_with(edit, lambda raw: raw["plan"].update(layout="kubespray"), of=NAME))
+    assert [each for each in found if each.check == check and each.node == node and words in each.text], found
+    assert [each for each in found if re.search("cpkit (?!health|certs|gate|backup|etcd)", each.hint)] == []
+
+
 def test_a_cluster_without_pod_network_and_dns_lacks_nothing_else() -> None:
     problems = [" ".join((each.level, each.check, each.node)) for each in judge(captured(NAME)) if each.level != "ok"]
     assert problems == document(NAME)["expected"]

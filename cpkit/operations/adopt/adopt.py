@@ -1,4 +1,4 @@
-"""Find a cluster that kubeadm has made, and write an inventory for it; nothing is changed on any machine."""
+"""Find a cluster that kubeadm or kubespray has made, and write an inventory for it; no machine is changed."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -153,7 +153,8 @@ def notes_on(
         certificate = certificate_from_pem(machine.certificate)
         left = (certificate.not_valid_after_utc.timestamp() - now) / DAY if certificate else SOON_DAYS
         if left < SOON_DAYS:
-            yield f"certificates of {name} expire in {max(left, 0):.0f} days: renew them with cpkit rotate-certs"
+            how = "cpkit rotate-certs" if machine.layout == "kubeadm" else "kubespray's k8s-certs-renew.sh"
+            yield f"certificates of {name} expire in {max(left, 0):.0f} days: renew them with {how}"
     yield from _notes_on_other_tools(machines, cluster)
     if others := [node.name for node in cluster.nodes if not _linux(node)]:
         yield f"not in the inventory, as cpkit reads only Linux: {join(others)}"
@@ -163,12 +164,16 @@ def _notes_on_other_tools(machines: Mapping[str, Machine], cluster: FoundCluster
     for name, machine in machines.items():
         if machine.renewers:
             yield f"something else renews certificates on {name} as well: {join(machine.renewers)}"
+    if any(machine.layout == "kubespray" for machine in machines.values()):
+        yield "kubespray runs this cluster: cpkit reads it and takes backups, and leaves all changes to kubespray"
     if cluster.managers:
         yield f"{join(cluster.managers)} acts on the same nodes: pause it before cpkit changes them"
 
 
 def _notes_on_etcd(machines: Mapping[str, Machine]) -> Iterator[str]:
     count = len(machines)
+    if any(map(refusals.keeps_events_apart, machines.values())):
+        yield "a second etcd has the Events: it is in no backup, and cpkit health does not ask it"
     if count % 2 == 0:
         yield f"etcd has {count} members, which tolerate no more failures than {count - 1}"
     if len({frozenset(machine.member.members) for machine in machines.values()}) > 1:

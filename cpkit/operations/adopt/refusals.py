@@ -16,13 +16,13 @@ from cpkit.snapshot.adoption import FoundCluster, FoundNode, Machine
 PKI = "/etc/kubernetes/pki"
 SUPPORTED = (
     "cpkit adopts clusters of kubeadm, whose etcd, kube-apiserver, kube-controller-manager and kube-scheduler are "
-    f"static Pods with keys in {PKI}."
+    f"static Pods with keys in {PKI}, and those of kubespray with etcd on the control-plane nodes."
 )
 _HOST = re.compile(r"//(\[[^\]]+\]|[^:/,]+)")
 # The flags that say where the keys are, and the files that cpkit reads.
 _AUTHORITIES = {
-    "kube-apiserver": ("client-ca-file", f"{PKI}/ca.crt"),
-    "etcd": ("trusted-ca-file", f"{PKI}/etcd/ca.crt"),
+    "kube-apiserver": ("client-ca-file", "ca.crt"),
+    "etcd": ("trusted-ca-file", "etcd/ca.crt"),
 }
 
 
@@ -37,7 +37,6 @@ def refuse(refusals: Sequence[Refusal]) -> None:
 def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
     """A control plane that something else than kubeadm runs, or that does not answer."""
     server, etcd = machine.process("kube-apiserver"), machine.process("etcd")
-    kubespray = ", as kubespray installs it" if machine.host_etcd else ""
 
     def tool(text: str, hint: str = SUPPORTED) -> Refusal:
         return Refusal("tool", text, hint, name)
@@ -53,23 +52,35 @@ def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
         yield Refusal("expired", text, hint, name)
     elif not server:
         hint = "Is it a control-plane node? If so, look there: crictl ps -a; journalctl -u kubelet"
-        yield tool("no kube-apiserver runs on it", hint)
-    elif overrides := server.flag("etcd-servers-overrides"):
+        apart = etcd and machine.host_etcd
+        yield (
+            tool("it has a member of etcd, but no kube-apiserver")
+            if apart
+            else tool("no kube-apiserver runs on it", hint)
+        )
+    elif (overrides := server.flag("etcd-servers-overrides")) and not keeps_events_apart(machine):
         yield tool(f"its API server uses a second etcd, which no backup would have: {overrides}")
     elif not etcd:
         yield tool(f"its API server uses an external etcd, {server.flag('etcd-servers')}")
-    elif not (etcd.pod and server.pod):
-        yield tool(f"{'kube-apiserver' if etcd.pod else 'etcd'} runs as a service{kubespray}, and not as a static Pod")
+    elif not (server.pod and (etcd.pod or machine.host_etcd)):
+        yield tool(f"{'etcd' if server.pod else 'kube-apiserver'} runs as a service, and not as a static Pod")
     elif elsewhere := list(_keys_elsewhere(machine)):
         yield tool(f"its keys are in another place: {join(elsewhere)}")
     else:
         yield from _refuse_silence(name, machine)
 
 
+def keeps_events_apart(machine: Machine) -> bool:
+    """Whether there is kubespray's second etcd, for Events alone, without which a cluster can be restored."""
+    server = machine.process("kube-apiserver")
+    overrides = server.flag("etcd-servers-overrides") if server else ""
+    return machine.host_etcd and all(override.startswith("/events#") for override in overrides.split(","))
+
+
 def _keys_elsewhere(machine: Machine) -> Iterator[str]:
     for component, (flag, file) in _AUTHORITIES.items():
         process = machine.process(component)
-        if process and (found := process.flag(flag)) != file:
+        if process and process.pod and (found := process.flag(flag)) not in {f"{PKI}/{file}", f"{machine.pki}/{file}"}:
             yield f"{component} has --{flag}={found}"
 
 

@@ -35,6 +35,7 @@ ETCD = {
     "etcd_election_timeout_ms": ("election-timeout", "1000"),
 }
 ONLY_AT_FIRST = re.compile("initial-(cluster|election)|force-new-cluster")  # read by etcd until it has data
+OF_KUBESPRAY = re.compile("name|(peer-)?(cert|key|trusted-ca)-file|etcd-(ca|cert|key)file")
 KUBELET = {"config", "kubeconfig", "bootstrap-kubeconfig", "container-runtime-endpoint", "pod-infra-container-image"}
 FILE = re.compile("(file|config)$")  # flags that name a file with more settings
 TEMPLATE = re.compile(r"\{[{%#]")  # Ansible would run what such a text says
@@ -123,7 +124,7 @@ def _of_cluster(machine: Machine) -> dict[str, Any]:
     services = server.flag("service-cluster-ip-range") if server else ""
     pods = manager.flag("cluster-cidr") if manager else ""
     found: dict[str, Any] = {
-        "cluster_layout": "kubeadm",
+        "cluster_layout": machine.layout,
         "cluster_kubernetes_version": machine.version,
         "cluster_etcd_version": machine.member.version,
         "cluster_emulated_version": server.flag("emulated-version").removeprefix("kube=") if server else "",
@@ -192,10 +193,13 @@ def _deviations(component: str, name: str, machine: Machine, values: Mapping[str
     process, role = machine.process(component), ROLES[component]
     if not process:
         return {}
+    pki = machine.pki if machine.layout == "kubespray" else PKI
     known = {**values, "inventory_hostname": name, "node_address": machine.address}
-    known |= {"etcd__pki": f"{PKI}/etcd", "kube_apiserver__pki": PKI, "kube_controller_manager__pki": PKI}
+    known |= {"etcd__pki": f"{pki}/etcd", "kube_apiserver__pki": pki, "kube_controller_manager__pki": pki}
     own: dict[str, str] = _filled(_variables_of(role)[f"{role}__args"], known)
     elsewhere = {flag for flag, _ in ETCD.values()} if component == "etcd" else {"emulated-version"}
+    if machine.host_etcd:  # its layout says how members are called, and where their keys are
+        elsewhere |= {flag for flag in own if OF_KUBESPRAY.fullmatch(flag)}
     if machine.audit_policy:  # the inventory has its text
         elsewhere.add("audit-policy-file")
     if component in ("kube-controller-manager", "kube-scheduler"):  # kubeadm keeps their keys in other files

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from importlib.resources import files
 from pathlib import Path
 
-from cpkit.binaries.cache import AGNHOST, Cache, Target, host_arch
+from cpkit.binaries.cache import AGNHOST, Target, host_arch
 from cpkit.binaries.fetch import fetch
 from cpkit.binaries.images import image_of
 from cpkit.errors import CpkitError
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Node
 from cpkit.kube import kubectl
-from cpkit.lab.containers import ARTIFACTS_ON_NODE
+from cpkit.lab.containers import path_on_node
 from cpkit.run import Listener
 from cpkit.ssh import Connection, connect, fan_out
 from cpkit.versions import version_table
@@ -41,11 +41,10 @@ def serve_web(lab: str, listener: Listener) -> tuple[str, tuple[str, ...]]:
 
 def import_images(nodes: Sequence[Node], archive: Path) -> None:
     """Import images from the cache, which a lab's machines can read."""
-    path = f"{ARTIFACTS_ON_NODE}/{archive.relative_to(Cache.default().root)}"
 
     def load(node: Node) -> None:
         with connect(node) as connection:
-            done = connection.run([*IMPORT, path], sudo=True, timeout=IMPORT_TIMEOUT)
+            done = connection.run([*IMPORT, path_on_node(archive)], sudo=True, timeout=IMPORT_TIMEOUT)
             if done.rc:
                 raise CpkitError(f"the image was not imported: {done.last_error}", node=connection.node.name)
 

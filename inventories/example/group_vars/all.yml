@@ -21,8 +21,8 @@ cluster_name: example
 # HOST or HOST:PORT every client uses. With load balancers, HOST is the VIP they share.
 cluster_endpoint: 192.0.2.100
 
-# How the control plane runs: as services that cpkit installed, or as static Pods of kubeadm, which
-# `cpkit adopt` has found. One of cpkit, kubeadm.
+# How the control plane runs: as services that cpkit installed, or as kubeadm or kubespray runs it,
+# which `cpkit adopt` has found. One of cpkit, kubeadm, kubespray.
 # cluster_layout: cpkit
 
 # Kubernetes version, as 1.36.3.

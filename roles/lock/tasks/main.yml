@@ -1,10 +1,10 @@
 ---
-- name: Refuse a cluster whose control plane kubeadm runs
+- name: Refuse a cluster whose control plane another tool runs
   ansible.builtin.assert:
-    that: lock_kubeadm or cluster_layout != 'kubeadm'
+    that: cluster_layout == 'cpkit' or lock_kubeadm and cluster_layout == 'kubeadm'
     fail_msg: >-
-      kubeadm runs the control plane of {{ cluster_name }}, and this playbook works only where cpkit does. Use kubeadm, on the
-      machines themselves
+      {{ cluster_layout }} runs the control plane of {{ cluster_name }}, and this playbook works only where cpkit does.
+      Use {{ cluster_layout }}
     quiet: true
   vars: {lock__refusal: refused}
 

@@ -1,0 +1,117 @@
+"""The files that a lab's machine gets before kubeadm makes it a node."""
+
+import json
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+from cpkit.inventory.spec import API_PORT, Cluster, Node
+from cpkit.versions import version_table
+
+REGISTRY = "registry.k8s.io"
+PAUSE = f"{REGISTRY}/pause:{version_table().pause}"
+CONFIGURATION = "/root/kubeadm.yaml"
+# Static Pods have Kubernetes' programs mounted from here: images of them would be half a gigabyte.
+PROGRAMS = "/root/programs"
+COMPONENTS = {
+    "apiServer": "kube-apiserver",
+    "controllerManager": "kube-controller-manager",
+    "scheduler": "kube-scheduler",
+}
+UNIFIED_CGROUPS = Path("/sys/fs/cgroup/cgroup.controllers").exists()
+RUNTIME = f"""\
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "{PAUSE}"
+  restrict_oom_score_adj = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+  bin_dir = "/usr/lib/cni"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+  runtime_type = "io.containerd.runc.v2"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
+  SystemdCgroup = {str(UNIFIED_CGROUPS).lower()}
+"""
+KUBELET = """\
+EnvironmentFile=-/var/lib/kubelet/kubeadm-flags.env
+ExecStart=/usr/bin/kubelet --config=/var/lib/kubelet/config.yaml --kubeconfig=/etc/kubernetes/kubelet.conf \
+  --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf $KUBELET_KUBEADM_ARGS"""
+# A service, as its image would have to be a distribution with nft.
+KUBE_PROXY = """\
+ExecStartPre=sysctl --write net.ipv4.ip_forward=1
+ExecStart=/usr/bin/kube-proxy --kubeconfig=/etc/kubernetes/kubelet.conf --proxy-mode=nftables \
+  --conntrack-max-per-core=0"""
+
+
+@dataclass(frozen=True)
+class KubeadmOptions:
+    """Where a cluster is to differ from kubeadm's defaults, and the secrets by which its nodes join."""
+
+    port: int = API_PORT  # of API servers, and without a balancer of the endpoint
+    settings: Mapping[str, Any] = field(default_factory=dict)  # of its ClusterConfiguration
+    token: str = field(default_factory=lambda: f"{secrets.token_hex(3)}.{secrets.token_hex(8)}", repr=False)
+    key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
+
+
+def node_files(cluster: Cluster, node: Node, options: KubeadmOptions) -> dict[str, str]:
+    """The files of a node by their paths. Pods are connected by a route to each other node."""
+    nodes = (*cluster.control_plane, *cluster.workers)
+    ranges = dict(zip(nodes, cluster.spec.cluster_pod_cidr.subnets(new_prefix=24), strict=False))
+    routes = [f"ExecStartPre=ip route replace {ranges[other]} via {other.address}" for other in nodes if other != node]
+    return {
+        "/etc/containerd/config.toml": RUNTIME,
+        "/etc/cni/net.d/pods.conflist": _pod_network(ranges[node]),
+        "/etc/systemd/system/kubelet.service": _unit(KUBELET),
+        "/etc/systemd/system/kube-proxy.service": _unit(*routes, KUBE_PROXY),
+        CONFIGURATION: _configuration(cluster, node, options),
+    }
+
+
+def _unit(*lines: str) -> str:
+    return "\n".join(["[Service]", *lines, "Restart=always", "RestartSec=2", "[Install]", "WantedBy=multi-user.target"])
+
+
+def _pod_network(addresses: IPv4Network) -> str:
+    ipam = {"type": "host-local", "ranges": [[{"subnet": str(addresses)}]], "routes": [{"dst": "0.0.0.0/0"}]}
+    return json.dumps({"cniVersion": "0.3.1", "name": "pods", "plugins": [{"type": "ptp", "ipam": ipam}]})
+
+
+def _configuration(cluster: Cluster, node: Node, options: KubeadmOptions) -> str:
+    """That of `kubeadm init` for the first node, and that of `kubeadm join` for the others."""
+    version, endpoint = {"apiVersion": "kubeadm.k8s.io/v1beta4"}, f"{cluster.endpoint.host}:{options.port}"
+    # A lab's machine has its host's kernel and swap, and may be busy.
+    own = {**version, "nodeRegistration": {"ignorePreflightErrors": ["all"]}, "timeouts": {"kubernetesAPICall": "4m"}}
+    server = {
+        "localAPIEndpoint": {"advertiseAddress": node.address, "bindPort": options.port},
+        "certificateKey": options.key,
+    }
+    if node != cluster.control_plane[0]:
+        token = {"apiServerEndpoint": endpoint, "token": options.token, "unsafeSkipCAVerification": True}
+        role = {"controlPlane": server} if node.role == "control_plane" else {}
+        return json.dumps({"kind": "JoinConfiguration", **own, **role, "discovery": {"bootstrapToken": token}})
+    path = {"extraEnvs": [{"name": "PATH", "value": "/:/programs"}]}
+    mount = {"name": "programs", "hostPath": PROGRAMS, "mountPath": "/programs", "readOnly": True}
+    documents = (
+        {"kind": "InitConfiguration", **own, **server, "bootstrapTokens": [{"token": options.token}]},
+        {
+            "kind": "ClusterConfiguration",
+            **version,
+            "kubernetesVersion": f"v{cluster.spec.kubernetes}",
+            "controlPlaneEndpoint": endpoint,
+            "networking": {"podSubnet": str(cluster.spec.cluster_pod_cidr)},
+            "dns": {"imageTag": f"v{version_table().coredns}"},
+            "proxy": {"disabled": True},
+            "etcd": {"local": {**path, "imageTag": str(cluster.spec.etcd)}},
+            **options.settings,
+            **{name: {**path, "extraVolumes": [mount], **options.settings.get(name, {})} for name in COMPONENTS},
+        },
+        {
+            "kind": "KubeletConfiguration",
+            "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "cgroupDriver": "systemd" if UNIFIED_CGROUPS else "cgroupfs",
+            **cluster.spec.kubelet_config,
+        },
+    )
+    return "\n---\n".join(json.dumps(document) for document in documents)
