@@ -13,8 +13,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from bench.lab import describe_machine, fresh_machines, own_lab, settle
-from bench.parts import PARTS
+from bench.parts import ONE_CLUSTER, OWN_LABS, PARTS
 from bench.results import Part, Results, Row, read_results
+from cpkit.lab.containers import down
 from tests.e2e.cluster import bootstrap
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "benchmarks.md"
@@ -51,13 +52,18 @@ def measure(results: Results, names: Sequence[str], saved: Path | None) -> Resul
             rows: list[Row] = []
             date, load, failed = datetime.now(UTC), 0.0, ""
             try:
-                if cluster is None:
-                    fresh_machines(lab.name)
-                    cluster = bootstrap(lab, Path(folder))
-                cluster.wait_until_healthy()
+                if name in OWN_LABS:
+                    down(lab.name, lambda _: None)
+                    measurements = OWN_LABS[name](Path(folder))
+                else:
+                    if cluster is None:
+                        fresh_machines(lab.name)
+                        cluster = bootstrap(lab, Path(folder))
+                    cluster.wait_until_healthy()
+                    measurements = ONE_CLUSTER[name](cluster)
                 settle()
                 load = os.getloadavg()[0]
-                for row in PARTS[name](cluster):
+                for row in measurements:
                     rows.append(row)
                     print(row, file=sys.stderr)
             except Exception as error:

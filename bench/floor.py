@@ -6,8 +6,7 @@ from collections.abc import Callable, Mapping
 from cpkit.binaries.fetch import ensure
 from cpkit.errors import CpkitError
 from cpkit.inventory.spec import Cluster, Node
-from cpkit.lab.containers import ARTIFACTS_ON_NODE
-from cpkit.paths import cache_dir
+from cpkit.lab.containers import path_on_node
 from cpkit.ssh import connect, fan_out
 
 TIMEOUT = 300.0
@@ -81,7 +80,7 @@ def _copy_binaries(cluster: Cluster) -> str:
     for binary in ensure(cluster.spec.kubernetes, cluster.spec.etcd).values():
         home = f"/opt/cpkit/{binary.component}"
         target = f"{home}/{binary.version}/{binary.name}"
-        source = f"{ARTIFACTS_ON_NODE}/{binary.path.relative_to(cache_dir() / 'artifacts')}"
+        source = path_on_node(binary.path)
         first = copied.setdefault(binary.sha256, target)
         lines.append(f"mkdir --parents {home}/{binary.version}")
         lines.append(f"install --mode=0755 {source} {target}" if first == target else f"ln {first} {target}")

@@ -1,4 +1,4 @@
-"""What is measured: each part takes a running cluster, and its docstring is what the page says of it."""
+"""What is measured: a part's docstring is what the page says of it."""
 
 import json
 import os
@@ -10,17 +10,20 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
 from statistics import mean, median
 
 from bench.floor import read_files, start_by_hand
+from bench.kubeadm import renew_by_hand, upgrade_by_hand
 from bench.lab import SIZES, fresh_machines, own_lab, settle
 from bench.results import Row
 from cpkit.binaries.fetch import ensure
 from cpkit.change.members import ETCDCTL
 from cpkit.inventory.load import load_inventory
-from cpkit.kube import tls_context
+from cpkit.kube import tls_context, write_kubeconfig
 from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import Sizes, known_layout
+from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.snapshot.agent import KUBELET_UNITS, UNITS
 from cpkit.snapshot.etcd import open_member
 from cpkit.versions import version_table
@@ -76,21 +79,40 @@ def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
     yield Row("changes in the second run", report["changed"], "", bound=0)
 
 
-def measure_kubeadm(cluster: Cluster) -> Iterator[Row]:
-    """Compare `cpkit bootstrap` with kubeadm, for three control-plane nodes and a worker.
+def measure_kubeadm(folder: Path) -> Iterator[Row]:
+    """Compare a cluster of cpkit's with one of kubeadm's: three control-plane nodes, a worker and a load balancer.
 
-    kubeadm runs `init` and `join` on machines that have a runtime, its programs and its images. cpkit installs these as
-    well, connects Pods, serves their DNS, and checks the result.
+    kubeadm runs `init` and `join` on machines that have a runtime, its programs and its images, until Nodes and DNS are
+    ready. cpkit installs these and the balancer as well, and checks the result. Then kubeadm's manual is followed
+    without a pause, while clients ask the API. cpkit upgrades etcd and kube-proxy, too.
     """
-    ours, theirs = [], []
+    sizes, newest = Sizes(control_plane=3, balancers=1, workers=1), [*version_table().minors.values()][-1]
+    ensure(newest.kubernetes, newest.etcd)  # a download is not part of it
+    kubeconfig = folder / "peer.conf"
+
+    def under_load(change: Callable[..., object], *arguments: object) -> Load:
+        with load(kubeconfig, each=1, pace=0.2) as api:
+            change(*arguments)
+        return api
+
     with own_lab() as lab:
-        kubeconfig = str(cluster.kubeconfig.parent / "peer.conf")
-        for _ in range(ROUNDS):
-            fresh_machines(lab.name, Sizes(control_plane=3, balancers=0, workers=1))
-            theirs.append(kubeadm_cluster(lab))
-            fresh_machines(lab.name, Sizes(control_plane=3, balancers=0, workers=1))
-            ours.append(cpkit("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", kubeconfig)[0])
-    yield Row("`cpkit bootstrap`", mean(ours), peer="kubeadm", peer_value=mean(theirs), bound=0.5, of_peer=True)
+        fresh_machines(lab.name, sizes)
+        made, cluster = kubeadm_cluster(lab), load_inventory(lab.inventory)
+        write_kubeconfig(cluster, kubeconfig, merge=False)
+        theirs = [under_load(renew_by_hand, cluster)]
+        offer_version(cluster, newest.kubernetes)
+        theirs.append(under_load(upgrade_by_hand, cluster, newest.kubernetes))
+
+        fresh_machines(lab.name, sizes)
+        seconds, _ = cpkit("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(kubeconfig))
+        yield Row("`cpkit bootstrap`", seconds, peer="kubeadm", peer_value=made, bound=0.5, of_peer=True)
+        commands = {"rotate-certs --all": (), "upgrade rolling": ("--to", str(newest.kubernetes), "--no-backup")}
+        for (name, options), peer in zip(commands.items(), theirs, strict=True):
+            ours = under_load(cpkit, *name.split(), *options, "-i", lab.name, "--yes")
+            yield Row(f"`cpkit {name}`", ours.seconds, peer="kubeadm", peer_value=peer.seconds, bound=0.5, of_peer=True)
+            asked = f"kubeadm, of {peer.requests}"
+            yield Row(f"failed requests, of {ours.requests}", len(ours.errors), "", asked, len(peer.errors), bound=0)
+            yield Row("longest gap", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
 
 
 def measure_health(cluster: Cluster) -> Iterator[Row]:
@@ -177,12 +199,11 @@ def measure_backup(cluster: Cluster) -> Iterator[Row]:
     yield Row("`cpkit restore etcd`, until the cluster is healthy", cpkit(*words)[0], peer=peer, peer_value=value)
 
 
-def measure_size(cluster: Cluster) -> Iterator[Row]:
+def measure_size(folder: Path) -> Iterator[Row]:
     """Compare a database of 2 GB with one of 200 MB, in a lab of one node.
 
     Time may grow as the database does, and memory may not.
     """
-    folder = cluster.kubeconfig.parent
     key, store = str(folder / "size.key"), ("--store", str(folder / "sizes"))
     recipient = cpkit("backup", "key", key)[1].strip()
     with own_lab() as lab:
@@ -211,9 +232,9 @@ def measure_size(cluster: Cluster) -> Iterator[Row]:
         )
 
 
-def measure_machines(cluster: Cluster) -> Iterator[Row]:
+def measure_machines(folder: Path) -> Iterator[Row]:
     """Compare a cluster of 60 machines with one of 7: what cpkit needs grows no faster than their number."""
-    folder, found = cluster.kubeconfig.parent, []
+    found = []
     for sizes in (SIZES, replace(SIZES, workers=MACHINES - 5)):
         with own_lab() as lab:
             fresh_machines(lab.name, sizes)
@@ -234,17 +255,21 @@ def measure_machines(cluster: Cluster) -> Iterator[Row]:
 
 
 # In the order in which one cluster goes through them: the last ones leave it larger and newer.
-PARTS: Mapping[str, Callable[[Cluster], Iterator[Row]]] = {
+ONE_CLUSTER: Mapping[str, Callable[[Cluster], Iterator[Row]]] = {
     "bootstrap": measure_bootstrap,
-    "kubeadm": measure_kubeadm,
     "health": measure_health,
     "memory": measure_memory,
     "rotation": measure_rotation,
     "upgrade": measure_upgrade,
     "backup": measure_backup,
+}
+# These make labs of their own, beside which no other may run. They are given a folder.
+OWN_LABS: Mapping[str, Callable[[Path], Iterator[Row]]] = {
+    "kubeadm": measure_kubeadm,
     "size": measure_size,
     "machines": measure_machines,
 }
+PARTS = {**ONE_CLUSTER, **OWN_LABS}
 
 
 def cpkit(*words: str) -> tuple[float, str]:
@@ -252,10 +277,14 @@ def cpkit(*words: str) -> tuple[float, str]:
     began = time.monotonic()
     done = run_cpkit(*words, timeout=TIMEOUT)
     seconds = time.monotonic() - began
+    _require_success(words[0], done)
+    return seconds, done.stdout
+
+
+def _require_success(command: str, done: subprocess.CompletedProcess[str]) -> None:
     if done.returncode:
         sys.stderr.write(done.stdout + done.stderr)
-        raise RuntimeError(f"cpkit {words[0]} ended with {done.returncode}: {done.stderr.rpartition('Error: ')[2]}")
-    return seconds, done.stdout
+        raise RuntimeError(f"cpkit {command} ended with {done.returncode}: {done.stderr.rpartition('Error: ')[2]}")
 
 
 @dataclass(frozen=True)
@@ -271,8 +300,9 @@ def measured(*words: str) -> Effort:
     """Run cpkit, and measure what it takes."""
     argv = [sys.executable, "-c", WITH_PEAK, *words]
     began, used = time.monotonic(), _processor()
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, check=True)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     seconds = time.monotonic() - began
+    _require_success(words[0], done)
     (size,) = re.findall(r"VmHWM:\s+(\d+) kB", done.stderr)
     return Effort(seconds, _processor() - used, int(size) * 1024 / 1e6)
 

@@ -43,8 +43,8 @@ class Row:
     def __str__(self) -> str:
         compared = bound = ""
         if self.peer:
-            ratio = f"{self.value / self.peer_value:.2f} times that" if self.peer_value else "nothing"
-            compared = f"{self.peer}: {_number(self.peer_value)} {self.unit}; {ratio}"
+            ratio = f"; {self.value / self.peer_value:.2f} times that" if self.peer_value else ""
+            compared = f"{self.peer}: {_number(self.peer_value)} {self.unit}".rstrip() + ratio
         if self.bound is not None:
             unit = "times that" if self.of_peer else self.unit
             bound = f"at {'least' if self.is_rate else 'most'} {self.bound:g} {unit}".rstrip()
