@@ -32,9 +32,10 @@ from cpkit.paths import ansible_root
 if TYPE_CHECKING:
     from paramiko import SFTPClient
 
-    from cpkit.inventory.spec import Node, SshTarget
+    from cpkit.inventory.spec import ExternalMember, Node, SshTarget
 
 T = TypeVar("T")
+N = TypeVar("N", bound="Node | ExternalMember")
 SSH_PORT = 22
 MAX_JUMPS = 8
 DIAL_TIMEOUT = 4.0  # seconds, longer than the first two retransmissions of a lost SYN; a busy machine accepts at once
@@ -615,7 +616,7 @@ class _Stream:
         self.recv_ready = lambda: bool(select.select([sock], [], [], 0)[0])
 
 
-def fan_out(nodes: Sequence["Node"], work: Callable[["Node"], T], *, deadline: float) -> dict[str, T | CpkitError]:
+def fan_out(nodes: Sequence[N], work: Callable[[N], T], *, deadline: float) -> dict[str, T | CpkitError]:
     """Do the same for all nodes at once; return each node's result or error, at the latest after `deadline` seconds."""
     results: SimpleQueue[tuple[str, T | CpkitError]] = SimpleQueue()
     for node in nodes:
@@ -631,7 +632,7 @@ def fan_out(nodes: Sequence["Node"], work: Callable[["Node"], T], *, deadline: f
     return {name: found.get(name, error) for name, error in late.items()}
 
 
-def first_answer(nodes: Sequence["Node"], work: Callable[["Node"], T]) -> T:
+def first_answer(nodes: Sequence[N], work: Callable[[N], T]) -> T:
     """Ask one node after the other for what each could say; if none answers, raise the first one's error."""
     errors = []
     for node in nodes:
@@ -642,7 +643,7 @@ def first_answer(nodes: Sequence["Node"], work: Callable[["Node"], T]) -> T:
     raise errors[0]
 
 
-def _attempt(work: Callable[["Node"], T], node: "Node") -> T | CpkitError:
+def _attempt(work: Callable[[N], T], node: N) -> T | CpkitError:
     try:
         return work(node)
     except CpkitError as error:

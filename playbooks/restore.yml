@@ -72,7 +72,7 @@
   roles:
     - role: lock
       vars:
-        lock_kubeadm: true
+        lock_kubeadm: "{{ not cluster_external_etcd }}"
     - etcd_restore
 
 - name: Start the API servers and the controllers
@@ -83,7 +83,7 @@
   roles:
     - role: lock
       vars:
-        lock_kubeadm: true
+        lock_kubeadm: "{{ not cluster_external_etcd }}"
   tasks:
     - name: Start the API servers and the controllers
       ansible.builtin.import_role:

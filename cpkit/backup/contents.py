@@ -2,13 +2,13 @@
 
 from collections.abc import Mapping
 
-from cpkit.backup import kubeadm
 from cpkit.backup.archive import archive_name
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.pki.authorities import BACKUP_KEY, CA_KEYS, SERVICE_ACCOUNT_PUBLIC, SHARED_FILES
+from cpkit.snapshot.etcd import API_SERVER
 
 COMPARED_FILES = (*SHARED_FILES, SERVICE_ACCOUNT_PUBLIC)  # the nodes must hold them as the backup does
-API_SERVERS = tuple(map(archive_name, ("/etc/systemd/system/kube-apiserver.service", kubeadm.API_SERVER)))
+API_SERVERS = tuple(map(archive_name, ("/etc/systemd/system/kube-apiserver.service", API_SERVER)))
 
 
 def api_server(files: Mapping[str, bytes]) -> str:

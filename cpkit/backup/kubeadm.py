@@ -1,17 +1,16 @@
 """What a backup holds of a control-plane node that kubeadm has made, also for kubespray."""
 
-from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
 from ruamel.yaml import YAML
 
 from cpkit.errors import CpkitError
-from cpkit.pki.authorities import ENCRYPTION
+from cpkit.pki.authorities import ENCRYPTION, ETCD_CA
 from cpkit.snapshot.agent import ENCRYPTS_WITH, ETCD_SETTINGS
+from cpkit.snapshot.etcd import API_SERVER, PKI, moved_files
 from cpkit.ssh import Connection, read_files
 
-API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 # All settings but what kubeadm keeps of earlier upgrades, and large files, such as backups that somebody put there.
 FIND = ("find", "-L", "/etc/kubernetes", "/var/lib/kubelet")
 SETTINGS = (
@@ -29,9 +28,13 @@ resources:
 """
 
 
-def read_settings(connection: Connection, moved: Mapping[str, str], *, timeout: float) -> dict[str, bytes]:
-    """The files of a node by their paths; its encryption keys, and what is `moved`, are where cpkit has them, too."""
-    more = {str(PurePosixPath(path).parent) for path in moved.values()} | ({ETCD_SETTINGS} if moved else set())
+def read_settings(connection: Connection, *, timeout: float) -> dict[str, bytes]:
+    """The files of a node by their paths; its encryption keys, and those of etcd, are where cpkit has them, too."""
+    moved = moved_files(connection, timeout=timeout)
+    if server := moved.get(f"{PKI}/etcd/server.crt"):  # kubespray has the keys of all members beside it
+        more = [str(PurePosixPath(server).parent), ETCD_SETTINGS, moved[ETCD_CA[0]]]
+    else:
+        more = [*moved.values()]
     done = connection.run([*FIND, *more, *SETTINGS], sudo=True, timeout=timeout)
     paths = sorted({path for path in done.stdout.decode().split("\0") if path})
     if done.rc or API_SERVER not in paths:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
 from io import BytesIO
 from pathlib import Path
@@ -44,12 +44,12 @@ from cpkit.backup.passphrase import Readable
 from cpkit.backup.signature import public_half
 from cpkit.backup.store import Store, delete_backup, open_store, write_manifest
 from cpkit.backup.verify import Advance, Digest
-from cpkit.change.stopped import choose_stopped, serve_copy, stopped_members
+from cpkit.change.stopped import choose_stopped, open_copy, stopped_members
 from cpkit.cluster_lock import refuse_other_cluster
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdError, MemberClient
 from cpkit.inventory.edit import write_signer
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.spec import Cluster, ExternalMember, Node
 from cpkit.kube import read_from_any
 from cpkit.pki.authorities import BACKUP_KEY
 from cpkit.run import Listener, Meter, Step, explain_interrupt, open_run, step_reporter, user_and_host
@@ -94,7 +94,9 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
             stopped = stopped_members(facts, options.node)
             source = choose_stopped(cluster, stopped) if stopped else choose_member(facts, only=options.node)
             listener.say(f"from {source.node}: {source.reason}")
-        node = next(node for node in cluster.control_plane if node.name == source.node)
+        member = cluster.members[source.node]
+        # The member's own node, or for an external member any that answers.
+        node = min(cluster.control_plane, key=lambda node: (node != member, not facts.nodes[node.name].host))
         with open_store(options.location) as store, connect(node) as connection:
             refuse_other_cluster(connection, cluster.name)
             with step("Read the keys and settings"):
@@ -114,16 +116,16 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
                 if options.encrypt_with is None and not options.keys_in_clear:
                     files, secret = without_secrets(files)
                     listener.say(f"not encrypted, so left out: {', '.join(secret)}")
-            credentials = etcd.credentials(connection, timeout=CALL_TIMEOUT)
             with (
-                serve_copy(connection, cluster, stopped[node.name]) if stopped else nullcontext(etcd.PORT) as port,
-                etcd.member_client(connection, credentials, timeout=CALL_TIMEOUT, port=port) as client,
-            ):
+                open_copy(connection, cluster, stopped[node.name])
+                if stopped
+                else etcd.open_member(member, timeout=CALL_TIMEOUT)
+            ) as client:
                 before = client.status()
                 with closing(client.snapshot(timeout=SNAPSHOT_TIMEOUT)) as snapshot:
                     newer = client.status().revision - before.revision
                     with step("Count and hash the keys"):
-                        manifest = _describe(cluster, facts, source, client, before.revision)
+                        manifest = _describe(cluster, facts, node, source, client, before.revision)
                     manifest = replace(manifest, newer=newer, without=(*manifest.without, *secret))
                     backup = NewBackup(manifest, snapshot, snapshot.size, files, options.encrypt_with, signing_key)
                     manifest, rate = store_backup(store, backup, listener, step)
@@ -134,8 +136,7 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
 def _read_settings(connection: Connection, facts: Snapshot) -> dict[str, bytes]:
     """The files of a node that a restore needs, by their paths there."""
     if facts.plan.layout != "cpkit":
-        moved = etcd.moved_files(connection, timeout=CALL_TIMEOUT) if facts.plan.layout == "kubespray" else {}
-        return kubeadm.read_settings(connection, moved, timeout=CALL_TIMEOUT)
+        return kubeadm.read_settings(connection, timeout=CALL_TIMEOUT)
     certificates = facts.nodes[connection.node.name].certificates
     elsewhere = {each.path.replace(".crt", ".key") for each in certificates if each.key == "absent"}
     wanted = [path for path in NODE_FILES if path not in elsewhere]
@@ -168,10 +169,12 @@ def read_signing_key(connection: Connection) -> str:
     return key
 
 
-def _describe(cluster: Cluster, facts: Snapshot, source: Source, client: MemberClient, revision: int) -> Manifest:
+def _describe(
+    cluster: Cluster, facts: Snapshot, node: Node, source: Source, client: MemberClient, revision: int
+) -> Manifest:
     """Describe the member's data at a revision; what is known only of the stored objects is filled in later."""
     status, created = client.status(), now()
-    answering = [node for node in cluster.control_plane if not facts.etcd.statuses[node.name].error]
+    answering = [member for name, member in cluster.members.items() if not facts.etcd.statuses[name].error]
     hashes = _hash_members(answering, revision)
     refuse_minority(source.node, hashes)
     resources: dict[str, int] | None = None
@@ -180,7 +183,7 @@ def _describe(cluster: Cluster, facts: Snapshot, source: Source, client: MemberC
         resources = count_resources(client, revision)
     except EtcdError as error:
         without = (f"the number of keys ({error.message})",)
-    host = facts.nodes[source.node].host
+    host = facts.nodes[node.name].host
     running = host.components.get("kube-apiserver") if host else None
     return Manifest(
         name=str(Name(cluster.name, created, revision)),
@@ -201,8 +204,8 @@ def _describe(cluster: Cluster, facts: Snapshot, source: Source, client: MemberC
     )
 
 
-def _hash_members(nodes: Sequence[Node], revision: int) -> tuple[Hash, ...]:
-    def ask(node: Node) -> Hash:
+def _hash_members(nodes: Sequence[Node | ExternalMember], revision: int) -> tuple[Hash, ...]:
+    def ask(node: Node | ExternalMember) -> Hash:
         with etcd.open_member(node, timeout=CALL_TIMEOUT) as client:
             answer = client.hash_kv(revision)
         return Hash(node.name, answer.hash, answer.revision, answer.compact_revision)

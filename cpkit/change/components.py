@@ -1,6 +1,6 @@
 """The components of the control plane: in which order they change, and which versions run."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from cpkit.errors import Unreachable
@@ -149,4 +149,6 @@ KUBEADM_GROUPS = (
 
 def groups_of(snapshot: Snapshot) -> tuple[Group, ...]:
     """The groups of a cluster, in their order."""
+    if snapshot.plan.external_etcd:
+        return (replace(KUBEADM_GROUPS[0], components=KUBERNETES, why="the external etcd stays as it is"),)
     return KUBEADM_GROUPS if snapshot.plan.layout == "kubeadm" else GROUPS

@@ -9,7 +9,7 @@ from cpkit.change.rolling import GATE_TIMEOUT, Pass
 from cpkit.errors import CpkitError
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.inventory.spec import Cluster, Node
-from cpkit.pki.authorities import ca_file_of
+from cpkit.pki.authorities import ETCD_CA, ca_file_of
 from cpkit.pki.certificates import OTHER_CA, Profile, difference
 from cpkit.pki.kubeadm import KUBEADM_LEAVES, renews_itself
 from cpkit.pki.leaves import EXPIRED, LEAF_NAMES, HeldLeaf, NodeIdentity, Renewal, leaf_path, leaves_of
@@ -109,7 +109,8 @@ def _wanted_leaves(cluster: Cluster, facts: NodeFacts, now: float) -> dict[str, 
     """The certificates of a node by name, and what each is to say. Those of kubeadm's say what they said before."""
     if cluster.spec.cluster_layout == "cpkit":
         return {leaf.name: leaf.profile for leaf in leaves_of(node_identity(cluster, facts))}
-    held = {name: _find_certificate(facts, name) for name in KUBEADM_LEAVES}
+    elsewhere = ETCD_CA[0] if cluster.external_members else ""
+    held = {name: _find_certificate(facts, name) for name in KUBEADM_LEAVES if ca_file_of(leaf_path(name)) != elsewhere}
     there = {name: each for name, each in held.items() if each and not each.error}
     return {name: None for name, each in there.items() if not renews_itself(name, each.not_after, now)}
 

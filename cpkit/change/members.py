@@ -40,19 +40,19 @@ class MemberAccess:
 
 
 def members_over_ssh(cluster: Cluster) -> MemberAccess:
-    """Reach each member through a tunnel to its own node."""
+    """Reach each member through a tunnel to its own node, or to one of the control plane."""
     nodes = {node.name: node for node in cluster.control_plane}
 
     def defragment(name: str, timeout: float, drain: bool) -> None:
         if cluster.spec.cluster_layout == "cpkit":
             defragment_node(nodes[name], timeout, drain=drain)
             return
-        with open_member(nodes[name], timeout=timeout) as client:  # a static Pod is not stopped for it
+        with open_member(cluster.members[name], timeout=timeout) as client:  # a static Pod is not stopped for it
             client.defragment(timeout=timeout)
 
     return MemberAccess(
         look=lambda: collect(cluster),
-        open=lambda name: open_member(nodes[name], timeout=CALL_TIMEOUT),
+        open=lambda name: open_member(cluster.members[name], timeout=CALL_TIMEOUT),
         defragment=defragment,
     )
 

@@ -58,6 +58,16 @@ def require_drainable(cluster: Cluster, snapshot: Snapshot, nodes: Collection[st
         raise_refusals(refused, see)
 
 
+def require_one_etcd(cluster: Cluster) -> None:
+    """Refuse to restore a cluster of which cpkit could not stop every etcd."""
+    if cluster.external_members or cluster.spec.kube_apiserver_extra_args.get("etcd-servers-overrides"):
+        which = "an external" if cluster.external_members else "a second"
+        raise Refused(
+            f"{cluster.name} has {which} etcd, which cpkit does not stop",
+            hint="Instead: decrypt the backup as docs/backup.md shows, and on each member: etcdutl snapshot restore",
+        )
+
+
 def refuse_version_changes(snapshot: Snapshot) -> Iterator[Refusal]:
     """Versions other than the inventory's, which the roles would otherwise change without an upgrade's checks."""
     plan = snapshot.plan

@@ -8,6 +8,7 @@ from cpkit.backup.archive import Source
 from cpkit.binaries.cache import ETCD, Target, host_arch
 from cpkit.binaries.fetch import fetch
 from cpkit.errors import CpkitError, Refused
+from cpkit.etcd.client import MemberClient
 from cpkit.health.quorum import is_starting
 from cpkit.inventory.spec import Cluster
 from cpkit.snapshot import etcd
@@ -41,21 +42,16 @@ def choose_stopped(cluster: Cluster, stopped: Mapping[str, Unit]) -> Source:
     """Choose the member whose data goes furthest: what is committed anywhere is a beginning of what it has."""
     reached = {}
     for node in (node for node in cluster.control_plane if node.name in stopped):
-        with connect(node) as connection:
-            held = etcd.credentials(connection, timeout=CALL_TIMEOUT)
-            with (
-                serve_copy(connection, cluster, stopped[node.name]) as port,
-                etcd.member_client(connection, held, timeout=CALL_TIMEOUT, port=port) as client,
-            ):
-                status = client.status()
+        with connect(node) as connection, open_copy(connection, cluster, stopped[node.name]) as client:
+            status = client.status()
         reached[node.name] = (status.revision, status.applied, status.id)
     name = max(reached, key=lambda name: reached[name])
     return Source(name, reached[name][-1], False, False, "no member serves, and its data goes furthest")
 
 
 @contextmanager
-def serve_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterator[int]:
-    """Have an etcd serve a copy of a node's data, and return its port.
+def open_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterator[MemberClient]:
+    """Have an etcd serve a copy of a node's data, and return a client of it.
 
     The member itself rests only while it is copied. A transient unit does all this, and cleans up even if this process
     dies.
@@ -98,7 +94,9 @@ def serve_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterat
         hint = f"On {connection.node.name}: journalctl -u {UNIT}"
         raise CpkitError(f"its data cannot be read: {done.last_error}", node=connection.node.name, hint=hint)
     try:
-        yield CLIENTS
+        held = etcd.credentials(connection, timeout=CALL_TIMEOUT)
+        with etcd.member_client(connection, held, timeout=CALL_TIMEOUT, port=CLIENTS) as client:
+            yield client
     finally:
         connection.run(["systemctl", "stop", UNIT], sudo=True, timeout=CALL_TIMEOUT)
 

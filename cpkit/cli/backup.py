@@ -652,10 +652,12 @@ def etcd(
     """
     from cpkit.backup.keys import require_encrypted
     from cpkit.backup.store import LATEST, open_store
+    from cpkit.change.refusals import require_one_etcd
     from cpkit.operations.restore.checks import RestoreOptions, choose_backup
     from cpkit.operations.restore.restore import abort_restore, restore_etcd
 
     cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml, as docs/backup.md shows")
+    require_one_etcd(cluster)
     view = run_view(output)
     asking = confirm_by_name(view, cluster.name, confirm)
     gone = split_names(lost)

@@ -180,10 +180,12 @@ def recover(
     control-plane node of the inventory; old data is moved aside. Remove lost machines from the inventory first, and
     make sure that they never start again. After an interruption, run the same command again.
     """
+    from cpkit.change.refusals import require_one_etcd
     from cpkit.cli.backup import restore_summary
     from cpkit.operations.restore.recover_quorum import RecoverOptions, recover_quorum
 
     cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml")
+    require_one_etcd(cluster)
     decrypt_with, encrypt_with = _keys(identity, passphrase_file, cluster.spec.backup_recipients)
     options = RecoverOptions(
         store_location_of(store, cluster.spec),

@@ -110,6 +110,7 @@ class MemberRow:
     name: str
     peer_urls: tuple[str, ...]
     learner: bool = False
+    client_urls: tuple[str, ...] = ()
 
     @cached_property
     def hosts(self) -> tuple[str, ...]:
@@ -218,8 +219,9 @@ class MemberClient:
         key: bytes,
         timeout: float,
         node: str = "",
+        certified: str = "",
     ) -> None:
-        """Credentials are PEM and stay in memory."""
+        """Credentials are PEM and stay in memory. `certified` is what its certificate names, if not the host."""
         # gRPC and etcd3 take a quarter of a second to import; a command that asks no member should not pay for it.
         from cpkit.etcd import rpc
 
@@ -233,7 +235,7 @@ class MemberClient:
             cert_cert=cert,
             cert_key=key,
             timeout=timeout,
-            grpc_options=CHANNEL_OPTIONS,
+            grpc_options=[*CHANNEL_OPTIONS, *([("grpc.ssl_target_name_override", certified)] if certified else [])],
         )
 
     def __enter__(self) -> Self:
@@ -453,4 +455,4 @@ def _members(reply: Any) -> tuple[MemberRow, ...]:
 
 
 def _member(row: Any) -> MemberRow:
-    return MemberRow(f"{row.ID:x}", row.name, tuple(row.peerURLs), row.isLearner)
+    return MemberRow(f"{row.ID:x}", row.name, tuple(row.peerURLs), row.isLearner, tuple(row.clientURLs))

@@ -71,8 +71,10 @@ def _problems_or(problems: Iterable[Verdict], good: str) -> Iterator[Verdict]:
 
 def _files(seen: NodeSeen) -> tuple[str, ...]:
     """The certificates that cpkit or kubeadm installs on a node."""
-    kubelet = leaf_path("kubelet") if seen.host.without_kubelet else ""
-    return tuple(path for path in FILES[seen.snapshot.plan.layout][seen.node.role] if path != kubelet)
+    without = {leaf_path("kubelet")} if seen.host.without_kubelet else set()
+    if seen.snapshot.plan.external_etcd:
+        without |= {leaf_path(name) for name in LEAF_NAMES if name.startswith("etcd/")}
+    return tuple(path for path in FILES[seen.snapshot.plan.layout][seen.node.role] if path not in without)
 
 
 def _readable(seen: NodeSeen) -> list[Certificate]:

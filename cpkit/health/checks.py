@@ -128,15 +128,15 @@ def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRu
 
     def register(rule: MemberRule) -> MemberRule:
         def run(snapshot: Snapshot, nodes: Container[str]) -> Iterator[Finding]:
-            for node in snapshot.control_plane.values():
-                if node.name not in nodes:
+            for member in snapshot.plan.members:
+                if member not in nodes:
                     continue
-                status = snapshot.etcd.status(node.name)
+                status = snapshot.etcd.status(member)
                 if status.error:
-                    yield why_silent(snapshot, node.name).finding(name)
+                    yield why_silent(snapshot, member).finding(name)
                     continue
-                for said in rule(MemberSeen(node.name, status, snapshot)):
-                    yield said.finding(name, node.name)
+                for said in rule(MemberSeen(member, status, snapshot)):
+                    yield said.finding(name, member)
 
         CHECKS[name] = Check(name, "control_plane", frozenset(gate), False, run)
         return rule
@@ -156,7 +156,7 @@ def judge(
     What is asked of one node after the other is asked of every node, or of `nodes`; what is asked of the cluster as a
     whole is not narrowed.
     """
-    asked = snapshot.nodes if nodes is None else nodes
+    asked = snapshot.names if nodes is None else nodes
     wanted = [CHECKS[name] for name in (CHECKS if names is None else names)]
     foreign = snapshot.plan.layout != "cpkit"
     return tuple(found for each in wanted if not (each.own and foreign) for found in each.run(snapshot, asked))
@@ -203,7 +203,7 @@ def why_silent(snapshot: Snapshot, node: str, otherwise: str = "not asked") -> V
     """What is said of an etcd member that did not answer: why, in the same words whichever check asks."""
     status = snapshot.etcd.statuses.get(node)
     why = status.error if status and status.error else otherwise
-    return unknown(f"not known: {why}", snapshot.nodes[node].hint or etcd_hint(snapshot), node=node)
+    return unknown(f"not known: {why}", snapshot.machine_of(node).hint or etcd_hint(snapshot), node=node)
 
 
 def most_common(values: Iterable[T]) -> T:

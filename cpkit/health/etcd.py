@@ -7,6 +7,7 @@ from cpkit.health.checks import (
     MemberSeen,
     Verdict,
     check,
+    etcd_hint,
     fail,
     member_check,
     most_common,
@@ -49,13 +50,13 @@ def quorum(snapshot: Snapshot) -> Iterator[Verdict]:
 def members(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every control-plane node is a started, voting member, and nobody else is."""
     rows = {snapshot.member_node(row): row for row in snapshot.etcd.members}
-    for name in snapshot.plan.control_plane:
+    for name in snapshot.plan.members:
         yield _judge_member(snapshot, name, rows.get(name))
     for row in snapshot.etcd.members:
         if not snapshot.member_node(row):
             text = f"{row.name or 'an unstarted member'} ({row.id}) is a member and not in the inventory"
             yield fail(text, f"Remove it if it is gone for good: {remedies(snapshot).remove(row, leader(snapshot))}")
-    if len(snapshot.plan.control_plane) > 1 and (warning := warn_if_even(len(membership(snapshot).voters))):
+    if len(snapshot.plan.members) > 1 and (warning := warn_if_even(len(membership(snapshot).voters))):
         yield warn(warning, remedies(snapshot).odd_members)
 
 
@@ -87,6 +88,9 @@ def _judge_member(snapshot: Snapshot, name: str, row: MemberRow | None) -> Verdi
 
 def _silent(snapshot: Snapshot, name: str, why: str) -> Verdict:
     """Tell a member that is down from one that only cpkit cannot reach: its peers' view decides."""
+    if url := snapshot.plan.external_etcd.get(name):
+        level = fail if any(node.host for node in snapshot.control_plane.values()) else unknown
+        return level(f"{url} does not answer the control plane: {why}", etcd_hint(snapshot), node=name)
     dials = [
         node.host.peers[f"{name}:2380"]
         for node in snapshot.control_plane.values()
@@ -223,7 +227,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
     hashes = {n: (s.compacted, s.hash) for n, s in snapshot.etcd.statuses.items() if s.hash is not None}
     large = [name for name, status in snapshot.etcd.statuses.items() if status.db_size > LARGEST_HASHED]
     late = [name for name, status in snapshot.etcd.statuses.items() if status.hash_late]
-    silent = [name for name in snapshot.plan.control_plane if name not in {*hashes, *large, *late}]
+    silent = [name for name in snapshot.plan.members if name not in {*hashes, *large, *late}]
     for compacted in sorted({compacted for compacted, _ in hashes.values()}):
         # Hashes of different compaction points cover different keys and cannot be compared.
         group = {name: value for name, (at, value) in hashes.items() if at == compacted}
@@ -248,7 +252,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
         yield unknown("a compaction ran between the hashes", "Ask again.")
     elif len(hashes) > 1 and len(set(hashes.values())) == 1:
         yield ok(f"{len(hashes)} members equal at revision {snapshot.etcd.revision}")
-    elif len(snapshot.plan.control_plane) == 1 and hashes:
+    elif len(snapshot.plan.members) == 1 and hashes:
         yield ok("one member, nothing to compare")
 
 
@@ -256,7 +260,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
 def version(snapshot: Snapshot) -> Iterator[Verdict]:
     """All members run one version, the one the inventory asks for."""
     versions = {name: status.version for name, status in snapshot.etcd.statuses.items() if status.version}
-    for name in snapshot.plan.control_plane:
+    for name in snapshot.plan.members:
         if name not in versions:
             yield why_silent(snapshot, name, "it reported no version")
         elif versions[name] != snapshot.plan.etcd:

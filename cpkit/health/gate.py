@@ -29,7 +29,7 @@ def gate_before(
     up no control-plane node while another one does. What is on the node must let its services start again, apart from
     the checks in `ignore`, which the change is to fix.
     """
-    require_known([node], snapshot.nodes, "a node of the inventory")
+    require_known([node], snapshot.names, "a node of the inventory")
     require_known(ignore, CHECKS, "a check")
     balancer = node in snapshot.plan.load_balancers
     rule = _balancer_floor(snapshot, node) if balancer else _control_plane_floor(snapshot, node, restart=restart)
@@ -37,12 +37,12 @@ def gate_before(
     wanted = [name for name in LASTING if name not in ignore and not balancer]
     mine = judge(snapshot, wanted, nodes={node})
     own_failures = tuple(found for found in mine if found.node == node and found.level == "fail")
-    host = snapshot.nodes[node].host
+    host = snapshot.machine_of(node).host
     if restart and host and "etcd" in host.units and not host.units["etcd"].running:
         return own_failures  # it is down already, and quorum may wait for its return
     if allow_degraded:
         return floor + own_failures
-    others = snapshot.nodes.keys() - {node} - (set() if balancer else spare_balancers(snapshot))
+    others = {*snapshot.names} - {node} - (set() if balancer else spare_balancers(snapshot))
     found = judge(snapshot, gate_checks("before"), nodes=others)
     return floor + own_failures + tuple(each for each in found if each.node in {"", *others} and each.blocks)
 
@@ -52,7 +52,7 @@ def gate_after(snapshot: Snapshot, node: str, *, ignore: Collection[str] = ()) -
 
     Checks in `ignore` do not count: what was not well before a change says nothing about it.
     """
-    require_known([node], snapshot.nodes, "a node of the inventory")
+    require_known([node], snapshot.names, "a node of the inventory")
     require_known(ignore, CHECKS, "a check")
     balancer = node in snapshot.plan.load_balancers
     found = judge(snapshot, [name for name in gate_checks("after") if name not in ignore], nodes={node})
@@ -75,7 +75,7 @@ def format_tolerance(snapshot: Snapshot) -> str:
 
 def stoppable_nodes(snapshot: Snapshot) -> tuple[str, ...]:
     """The control-plane nodes whose gate is open, in the order of the arithmetic."""
-    nodes = (name for name in membership(snapshot).stoppable if name in snapshot.nodes)
+    nodes = (name for name in membership(snapshot).stoppable if name in snapshot.names)
     return tuple(name for name in nodes if not any(found.blocks for found in gate_before(snapshot, name)))
 
 
@@ -99,7 +99,7 @@ def _control_plane_floor(snapshot: Snapshot, node: str, *, restart: bool) -> Ite
 
 def _api_floor(snapshot: Snapshot, node: str) -> Iterator[Verdict]:
     ready = {n for n, facts in snapshot.control_plane.items() if facts.host and _ready(facts)}
-    if node in ready and len(ready) == 1:
+    if node in ready and len(ready) == 1 < len(snapshot.control_plane):
         yield fail(f"{node} is the only ready API server", "Bring another API server back first.")
 
 

@@ -29,9 +29,13 @@ class Candidate:
 
 def candidates(snapshot: Snapshot, *, force: bool = False, only: Collection[str] = ()) -> tuple[Candidate, ...]:
     """List the members in the order they would be defragmented."""
-    require_known(only, snapshot.plan.control_plane, "a control-plane node")
-    names = leader_last(snapshot, only or snapshot.plan.control_plane)
+    require_known(only, snapshot.plan.members, _a_member(snapshot))
+    names = leader_last(snapshot, only or snapshot.plan.members)
     return tuple(_candidate(snapshot, name, force=force) for name in names)
+
+
+def _a_member(snapshot: Snapshot) -> str:
+    return "a member of etcd" if snapshot.plan.external_etcd else "a control-plane node"
 
 
 def leader_last(snapshot: Snapshot, names: Collection[str]) -> tuple[str, ...]:
@@ -53,11 +57,15 @@ def _candidate(snapshot: Snapshot, name: str, *, force: bool) -> Candidate:
     part, free = (in_use / size if size else 1.0), max(0, size - in_use)
     text = f"{part:.0%} in use, {free / MIB:.1f} MiB to free"
     wanted = force or worth_defragmenting(status, status.quota or snapshot.plan.quota)
+    if wanted and snapshot.plan.external_etcd:
+        text += "; make sure that its disk has room for a copy"
     return Candidate(name, size, in_use, wanted, text if wanted else f"{text}: skipped")
 
 
 def room(snapshot: Snapshot, node: str) -> Finding:
     """Judge whether the node's disk has room: a defragmentation writes a copy before it deletes the old file."""
+    if snapshot.plan.external_etcd:
+        return Finding("etcd.disk", node, "warn", "the disk of an external member is not looked at", "On it: df")
     status, host = snapshot.etcd.status(node), snapshot.nodes[node].host
     disk = host.disk if host else None
     if status.error or disk is None:
@@ -110,7 +118,7 @@ def members_at_quota(snapshot: Snapshot) -> tuple[str, ...]:
 
 def refuse_as_leader(snapshot: Snapshot, node: str) -> None:
     """Raise unless the member can lead: a voting member that answers and has caught up."""
-    require_known([node], snapshot.plan.control_plane, "a control-plane node")
+    require_known([node], snapshot.plan.members, _a_member(snapshot))
     members = membership(snapshot)
     if not members.leader:
         raise Refused("etcd has no leader", hint="See: cpkit health")

@@ -25,7 +25,8 @@ def reachable(seen: NodeSeen) -> Iterator[Verdict]:
 @node_check("node.units", scope="node", gate=("before", "after"))
 def units(seen: NodeSeen) -> Iterator[Verdict]:
     """Every unit that belongs on the node runs, and stays up."""
-    yield from judge_units(seen, UNITS[seen.node.role])
+    elsewhere = "etcd" if seen.snapshot.plan.external_etcd else ""
+    yield from judge_units(seen, [name for name in UNITS[seen.node.role] if name != elsewhere])
 
 
 def judge_units(seen: NodeSeen, wanted: Sequence[str]) -> Iterator[Verdict]:
@@ -115,6 +116,8 @@ def compare_clocks(clocks: Mapping[str, Clock]) -> Iterator[Verdict]:
 @node_check("node.fsync")
 def fsync(seen: NodeSeen) -> Iterator[Verdict]:
     """Etcd's log reaches the disk fast enough."""
+    if seen.snapshot.plan.external_etcd:
+        return
     p99 = quantile(seen.host.fsync, 0.99)
     if p99 is None:
         yield unknown(

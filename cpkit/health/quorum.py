@@ -117,7 +117,7 @@ def membership(snapshot: Snapshot) -> Membership:
     """The members for quorum arithmetic; one that is unknown or was never started counts as an unreachable voter."""
     rows = snapshot.etcd.members
     if not rows:
-        states = {name: snapshot.etcd.statuses.get(name) for name in snapshot.plan.control_plane}
+        states = {name: snapshot.etcd.statuses.get(name) for name in snapshot.plan.members}
         return Membership(tuple(Member(name, _state(status)) for name, status in states.items()), leader(snapshot))
     return Membership(tuple(_member(snapshot, row) for row in rows), leader(snapshot))
 

@@ -153,8 +153,37 @@ class KubesprayRemedies(KubeadmRemedies):
         return f"on {leader}, etcdctl.sh member remove {member.id}"
 
 
+class ExternalEtcdRemedies(KubeadmRemedies):
+    """Where kubeadm runs the control plane, and something unknown runs etcd."""
+
+    quota = "etcd's --quota-backend-bytes"
+    odd_members = "See: etcdctl member --help"
+
+    def logs(self, component: str) -> str:
+        return "read etcd's log" if component == "etcd" else super().logs(component)
+
+    def renew(self, certificate: str) -> str:
+        return (
+            "Have the CA of the external etcd issue a new one." if "etcd" in certificate else super().renew(certificate)
+        )
+
+    def issue(self, certificate: str) -> str:
+        return self.renew(certificate) if "etcd" in certificate else super().issue(certificate)
+
+    def recover(self, certificate: str) -> str:
+        return self.renew(certificate) if "etcd" in certificate else super().recover(certificate)
+
+    def add(self, node: str) -> str:
+        return f"etcdctl member add {node}, as etcd's manual shows; or correct cluster_external_etcd"
+
+    def remove(self, member: MemberRow, _leader: str) -> str:
+        return f"etcdctl member remove {member.id}. If it is a new one, add it to cluster_external_etcd"
+
+
 REMEDIES = {"cpkit": Remedies(), "kubeadm": KubeadmRemedies(), "kubespray": KubesprayRemedies()}
 
 
 def remedies(snapshot: Snapshot) -> Remedies:
+    if snapshot.plan.external_etcd and snapshot.plan.layout == "kubeadm":
+        return ExternalEtcdRemedies()
     return REMEDIES[snapshot.plan.layout]

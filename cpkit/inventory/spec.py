@@ -61,6 +61,19 @@ def node_name(text: str) -> str:
     return text
 
 
+def is_member_url(text: str) -> bool:
+    """Whether cpkit can ask an etcd there: by TLS, and not by IPv6."""
+    return bool(re.fullmatch(r"https://[A-Za-z0-9.-]+:[0-9]+", text))
+
+
+def member_url(text: str) -> str:
+    """Where an etcd serves its clients."""
+    if not is_member_url(text):
+        raise ValueError(f"{text!r} is not https://HOST:PORT")
+    parse_endpoint(text.removeprefix("https://"))
+    return text
+
+
 def dns_name(text: str) -> str:
     """A name as DNS has them."""
     labels = text.split(".")
@@ -214,6 +227,14 @@ class ClusterSpec(BaseModel):
     cluster_etcd_version: Annotated[str, Field(description="etcd version; the table's own for the minor if empty.")] = (
         ""
     )
+    cluster_external_etcd: Annotated[
+        dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
+        Field(
+            description="Members of an etcd that is not part of an adopted control plane, with the URLs that they "
+            "advertise to clients. One that is on a node has that node's name.",
+            examples=[{"etcd1": "https://192.0.2.41:2379"}],
+        ),
+    ] = {}
     cluster_service_cidr: Annotated[
         IPv4Network,
         BeforeValidator(written),
@@ -468,6 +489,12 @@ class ClusterSpec(BaseModel):
         return self
 
     @model_validator(mode="after")
+    def _own_etcd(self) -> "ClusterSpec":
+        if self.cluster_external_etcd and self.cluster_layout == "cpkit":
+            raise ValueError("cluster_external_etcd is for adopted clusters: cpkit runs etcd on the control plane")
+        return self
+
+    @model_validator(mode="after")
     def _timings_agree(self) -> "ClusterSpec":
         if self.etcd_election_timeout_ms < 5 * self.etcd_heartbeat_interval_ms:
             raise ValueError("etcd_election_timeout_ms must be at least 5 times etcd_heartbeat_interval_ms")
@@ -615,6 +642,15 @@ class Node:
 
 
 @dataclass(frozen=True)
+class ExternalMember:
+    """A member of etcd on whose machine cpkit does not log in: it is asked as the API servers ask it."""
+
+    name: str
+    url: str
+    through: tuple[Node, ...]  # the control-plane nodes; the first that answers is used
+
+
+@dataclass(frozen=True)
 class Endpoint:
     """The address every client of the API uses."""
 
@@ -648,6 +684,16 @@ class Cluster:
     def nodes(self) -> tuple[Node, ...]:
         """Every machine, control plane first."""
         return self.control_plane + self.load_balancers + self.workers
+
+    @property
+    def external_members(self) -> tuple[ExternalMember, ...]:
+        """The members of etcd, unless each control-plane node runs one."""
+        return tuple(ExternalMember(*member, self.control_plane) for member in self.spec.cluster_external_etcd.items())
+
+    @property
+    def members(self) -> dict[str, Node | ExternalMember]:
+        """The members of etcd by name, wherever they are."""
+        return {member.name: member for member in self.external_members or self.control_plane}
 
     @property
     def service_address(self) -> str:

@@ -32,7 +32,7 @@ from cpkit.health.quorum import join
 from cpkit.history import unfinished_target
 from cpkit.inventory.spec import Cluster
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
-from cpkit.pki.authorities import AUTHORITIES
+from cpkit.pki.authorities import AUTHORITIES, ETCD_CA
 from cpkit.pki.kubeadm import CONTROLLER_FILES
 from cpkit.pki.leaves import CONTROLLERS, EXPIRED, Renewal
 from cpkit.run import Confirm, Listener
@@ -107,7 +107,7 @@ def plan_rotation(cluster: Cluster, snapshot: Snapshot, options: RotateCertsOpti
 
 def _refuse_expired_cluster(target: RenewalTarget, snapshot: Snapshot) -> None:
     """Refuse to go node by node where that cannot work: with expired certificates, members do not find together."""
-    total, silent = len(snapshot.control_plane), sum(bool(each.error) for each in snapshot.etcd.statuses.values())
+    total, silent = len(snapshot.plan.members), sum(bool(each.error) for each in snapshot.etcd.statuses.values())
     if any(each.why == EXPIRED for each in target.leaves) and 2 * silent >= total:
         text = f"certificates have expired, and {total - silent} of {total} etcd members answer"
         raise Refused(text, hint="Renew them on all nodes at once: cpkit rotate-certs --recover-expired")
@@ -122,9 +122,10 @@ REQUESTS = {
 def require_ca_keys(snapshot: Snapshot, nodes: tuple[str, ...], hint: str = "") -> None:
     """Refuse to sign certificates where the key of a CA is kept elsewhere."""
     hint = hint or f"If it is kept elsewhere on purpose, sign there: {REQUESTS[snapshot.plan.layout]}"
+    signing = [path for path in AUTHORITIES if path != ETCD_CA[0] or not snapshot.plan.external_etcd]
     for node in nodes:
         for each in snapshot.nodes[node].certificates:
-            if each.path in AUTHORITIES and each.key == "absent":
+            if each.path in signing and each.key == "absent":
                 raise Refused(f"the key of {short_path(each.path)} is missing, so it cannot sign", node=node, hint=hint)
 
 

@@ -55,15 +55,21 @@ STATES = {"activating": "starting", "deactivating": "stopping", "inactive": "sto
 def control_plane_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
     table = compact_table("node", "etcd", "api server", "manager", "scheduler", "certs", "host")
     elected = {name: holder(snapshot, lease) for name, lease in leases(snapshot).items()}
+    members = {
+        name: marked_cell(findings_about(findings, name, ("etcd.",)), _member(snapshot, name))
+        for name in snapshot.plan.members
+    }
     for name, node in snapshot.control_plane.items():
         table.add_row(
             Text(name, "bold"),
-            marked_cell(findings_about(findings, name, ("etcd.",)), _member(snapshot, name)),
+            members.pop(name, Text("external", "dim")),
             marked_cell(findings_about(findings, name, ("api.",)), _api(node)),
             *(_controller(findings, node, component, elected) for component in ELECTED),
             marked_cell(findings_about(findings, name, ("certs.",)), _certificates(snapshot, node)),
             _host(findings, node),
         )
+    for name, cell in members.items():
+        table.add_row(Text(name, "bold"), cell)
     return table
 
 
@@ -112,7 +118,7 @@ def etcd_table(snapshot: Snapshot) -> Table:
     statuses = snapshot.etcd.statuses
     top = max((status.index for status in statuses.values()), default=0)
     for name, status in statuses.items():
-        host = snapshot.nodes[name].host
+        host = snapshot.machine_of(name).host
         p99 = quantile(host.fsync, 0.99) if host else None
         told = not status.error
         table.add_row(
@@ -137,7 +143,7 @@ def compact_table(*columns: str) -> Table:
 
 
 def _member(snapshot: Snapshot, name: str) -> str:
-    host, status = snapshot.nodes[name].host, snapshot.etcd.status(name)
+    host, status = snapshot.machine_of(name).host, snapshot.etcd.status(name)
     unit = host.units.get("etcd") if host else None
     if unit and not unit.running:
         return STATES.get(unit.state, unit.state)
@@ -371,7 +377,7 @@ def _nodes(snapshot: Snapshot) -> Iterator[Sample]:
 
 def _etcd(snapshot: Snapshot) -> Iterator[Sample]:
     for name, status in snapshot.etcd.statuses.items():
-        host, label = snapshot.nodes[name].host, {"node": name}
+        host, label = snapshot.machine_of(name).host, {"node": name}
         p99 = quantile(host.fsync, 0.99) if host else None
         if p99 is not None:
             yield "cpkit_etcd_fsync_p99_seconds", label, p99

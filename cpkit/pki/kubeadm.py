@@ -61,7 +61,7 @@ def renews_itself(name: str, not_after: float, now: float) -> bool:
 def renewed_files(node: NodeIdentity, authorities: Held, held: Held, renewal: Renewal) -> tuple[NodeFile, ...]:
     """The certificates of a node that are due, with their keys. Whatever else is in their files stays."""
     files: list[NodeFile] = []
-    for name in KUBEADM_LEAVES:
+    for name in filter(renewal.touches, KUBEADM_LEAVES):  # the CA of an external etcd has no key here
         path, text = leaf_path(name), held.get(leaf_path(name), "")
         certificate, key = (
             embedded_credentials(text) if name.endswith(".conf") else (text, held.get(key_path(path), ""))

@@ -7,10 +7,10 @@ from functools import cached_property
 
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
-from cpkit.inventory.spec import Node
+from cpkit.inventory.spec import ExternalMember, Node, is_member_url
 from cpkit.snapshot.collect import run_program
-from cpkit.snapshot.etcd import PKI, credentials, member_client
-from cpkit.ssh import connect, fan_out
+from cpkit.snapshot.etcd import PKI, open_member
+from cpkit.ssh import connect, fan_out, first_answer
 
 READ_TIMEOUT = 60.0  # seconds; kubeadm alone may take 20
 CALL_TIMEOUT = 5.0
@@ -118,6 +118,12 @@ class Machine:
         return running[0] if running else None
 
     @property
+    def etcd_servers(self) -> list[str]:
+        """The URLs that its API server uses."""
+        server = self.process("kube-apiserver")
+        return server.flag("etcd-servers").split(",") if server else []
+
+    @property
     def layout(self) -> str:
         """Who runs it. kubespray has kubeadm keep the keys in a folder of another name."""
         return "kubespray" if self.host_etcd or self.pki == "/etc/kubernetes/ssl" else "kubeadm"
@@ -133,16 +139,19 @@ def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
     """Read one machine, and with `whole` what its API server says of the cluster."""
     with connect(node) as connection:
         machine = run_program(connection, "kubeadm.py", Machine, timeout=READ_TIMEOUT, whole=whole)
-        if not machine.process("etcd"):
-            return replace(machine, member=Member(error="no etcd runs there"))
-        try:
-            held = credentials(connection, timeout=CALL_TIMEOUT)
-            with member_client(connection, held, timeout=CALL_TIMEOUT) as client:
-                status = client.status()
-                member = Member(status.cluster, status.version, client.members(linearizable=False))
-        except CpkitError as error:
-            member = Member(error=error.message)
-        return replace(machine, member=member)
+    etcd = machine.process("etcd")
+    external = [ExternalMember(url, url, (node,)) for url in machine.etcd_servers if is_member_url(url)]
+    ways: Sequence[Node | ExternalMember] = [node] if etcd and (etcd.pod or machine.host_etcd) else external
+    try:
+        return replace(machine, member=first_answer(ways, _read_member)) if ways else machine
+    except CpkitError as error:
+        return replace(machine, member=Member(error=error.message))
+
+
+def _read_member(member: Node | ExternalMember) -> Member:
+    with open_member(member, timeout=CALL_TIMEOUT) as client:
+        status = client.status()
+        return Member(status.cluster, status.version, client.members(linearizable=False))
 
 
 def read_control_plane(nodes: Sequence[Node]) -> dict[str, Machine]:

@@ -503,12 +503,17 @@ class StaticPods(Services):
         """Return the last messages of etcd's last containers."""
         return "".join(read_text(path)[-LOG_END:] for path in pod_logs("etcd"))
 
+    def moved(self) -> dict[str, str]:
+        """Tell where the certificates and keys are of an etcd that kubeadm has not installed."""
+        return etcd_files(read_text(ETCD_SETTINGS) + read_text(self.definition("kube-apiserver")))
+
 
 ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service
+ETCD_CLIENT = re.compile(r"^[^#\n]*--etcd-(ca|cert|key)file=([^'\"\s]+)", re.MULTILINE)
 
 
 def etcd_files(settings: str) -> dict[str, str]:
-    """Tell by the settings of an etcd's service where its certificates and keys are."""
+    """Tell by the settings of etcd's service and of the API server which certificates and keys are elsewhere."""
     given = dict(re.findall(r"^(ETCD\w+)=['\"]?(/[^'\"\s]+)", settings, re.MULTILINE))
     authority, server = given.get("ETCD_TRUSTED_CA_FILE", ""), (given.get("ETCD_CERT_FILE"), given.get("ETCD_KEY_FILE"))
     client = given.get("ETCDCTL_CERT"), given.get("ETCDCTL_KEY")
@@ -520,7 +525,9 @@ def etcd_files(settings: str) -> dict[str, str]:
     }
     files = {f"{PKI}/etcd/{name}.crt": certificate for name, (certificate, _) in pairs.items()}
     files.update({f"{PKI}/etcd/{name}.key": key for name, (_, key) in pairs.items()})
-    return {usual: path for usual, path in files.items() if path}
+    flags = {"ca": "etcd/ca.crt", "cert": "apiserver-etcd-client.crt", "key": "apiserver-etcd-client.key"}
+    files.update({f"{PKI}/{flags[kind]}": path for kind, path in ETCD_CLIENT.findall(settings)})
+    return {usual: path for usual, path in files.items() if path and path != usual}
 
 
 class Kubespray(StaticPods):
@@ -548,20 +555,16 @@ class Kubespray(StaticPods):
         """Ask as a client, as there is no port for metrics alone."""
         return http_get(2379, "/metrics", unverified_tls_context(f"{PKI}/etcd/healthcheck-client"))[1]
 
-    def moved(self) -> dict[str, str]:
-        """Tell where the certificates and keys are that etcd's CA has issued."""
-        found = etcd_files(read_text(ETCD_SETTINGS))
-        for kind, path in re.findall(r"--etcd-(cert|key)file=(\S+)", read_text(self.definition("kube-apiserver"))):
-            found[f"{PKI}/apiserver-etcd-client.{'crt' if kind == 'cert' else kind}"] = path
-        return found
-
 
 def host_processes() -> dict[str, int]:
     """Find the components of the control plane by name. Others, of clusters within Pods, have networks of their own."""
     found = {}
     network = Path("/proc/self/ns/net").readlink()
     for folder in Path("/proc").glob("[0-9]*"):
-        name = read_text(folder / "cmdline").partition("\0")[0].rpartition("/")[2]
+        program, _, arguments = read_text(folder / "cmdline").partition("\0")
+        name = program.rpartition("/")[2]
+        if name == "etcd" and ":2379" not in arguments:
+            continue  # a second one, as for Events
         with suppress(OSError):  # the process may be gone
             if name in UNITS["control_plane"] and (folder / "ns/net").readlink() == network:
                 found[name] = int(folder.name)
@@ -583,9 +586,9 @@ def pod_logs(name: str) -> list[Path]:
 LAYOUTS = {"cpkit": Services, "kubeadm": StaticPods, "kubespray": Kubespray}
 
 
-def services(role: str, runs: Services) -> Facts:
+def services(role: str, runs: Services, member: bool) -> Facts:
     """Read units, versions, and kube-apiserver's flags."""
-    units = runs.units(role)
+    units = {name: unit for name, unit in runs.units(role).items() if member or name != "etcd"}
     if not units:
         raise OSError("systemctl does not answer")
     api_server: Any = units.get("kube-apiserver", {}).get("pid", 0)
@@ -1091,13 +1094,17 @@ def health(
     dns: list[str],
     seconds: float,
     layout: str = "cpkit",
+    member: bool = True,
 ) -> Facts:
-    """Read what health judges, for so many seconds; what fails or is late is named in `missing`."""
-    began = time.time()
+    """Read what health judges, for so many seconds; what fails or is late is named in `missing`.
+
+    Without `member`, etcd is not part of the control plane.
+    """
+    began, elsewhere = time.time(), set() if member else {2379, PEERS}
     runs = LAYOUTS[layout](address)
     MOVED.update(runs.moved() if role == "control_plane" else {})
     tasks: dict[tuple[str, str], Callable[[], Any]] = {
-        ("services", ""): partial(services, role, runs),
+        ("services", ""): partial(services, role, runs, member),
         ("files", ""): lambda: compared_files(runs.encryption()),
         ("kept_change", ""): Path(BEFORE_CHANGE).is_dir,
     }
@@ -1133,7 +1140,7 @@ def health(
         for name, (port, client, asked) in SERVERS.items():
             tasks["served", name] = partial(served_certificate, runs.port(port), client, asked, address)
         for name, (port, path) in runs.clients.items():
-            if name == "healthcheck-client" and not Path(f"{HEALTHCHECK_CLIENT}.crt").exists():
+            if port in elsewhere or (name == "healthcheck-client" and not Path(f"{HEALTHCHECK_CLIENT}.crt").exists()):
                 continue
             tasks["clients", name] = partial(try_client, name, runs.port(port), path, address)
         tasks["probes", "readyz"] = partial(
@@ -1144,7 +1151,7 @@ def health(
             tasks["probes", name] = partial(probe, port, "/healthz", unverified_tls_context)
             tasks["leases", name] = partial(lease, name, runs.api)
         for peer, where in peers.items():
-            for port in (PEERS, API):
+            for port in {PEERS, API} - elsewhere:
                 tasks["peers", f"{peer}:{port}"] = partial(dial, where, runs.port(port))
     facts, missing = in_parallel(tasks, seconds)
     public: Facts = {name: facts.pop(name) for name in ("certificates", "served") if name in facts}

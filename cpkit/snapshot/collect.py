@@ -21,10 +21,10 @@ from pydantic import TypeAdapter, ValidationError
 
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberStatus
-from cpkit.inventory.spec import Cluster, Endpoint, Node
-from cpkit.pki.authorities import CA_KEYS, ENCRYPTION
+from cpkit.inventory.spec import Cluster, Endpoint, ExternalMember, Node
+from cpkit.pki.authorities import CA_KEYS, CLUSTER_CA, ENCRYPTION
 from cpkit.pki.certificates import is_issued_by, profile_of, sans_of
-from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials, member_client
+from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials, member_client, open_member
 from cpkit.snapshot.model import (
     Certificate,
     Disk,
@@ -37,7 +37,7 @@ from cpkit.snapshot.model import (
     Snapshot,
     clock_offset,
 )
-from cpkit.ssh import Connection, connect, fan_out
+from cpkit.ssh import Connection, connect, fan_out, read_files
 from cpkit.waiting import wait_for
 
 T = TypeVar("T")
@@ -163,6 +163,11 @@ class Reading:
         """Seconds left to read."""
         return max(0.1, self.end - monotonic())
 
+    def found_ca(self, pem: bytes) -> None:
+        """Note the cluster's CA, unless another node was faster."""
+        with suppress(InvalidStateError):
+            self.ca.set_result(pem.decode())
+
     @contextmanager
     def turn(self) -> Iterator[None]:
         """Wait until few others are being read: where machines share processors, etcd would answer none of them.
@@ -190,10 +195,11 @@ def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
     """Read everything there is to know of a cluster; what cannot be read in time is unknown in the snapshot."""
     deadline = patience(cluster) if deadline is None else deadline
     began, wall = monotonic(), time.time()
-    common = CommonRevision((node.name for node in cluster.control_plane), REVISION_TIMEOUT)
+    common = CommonRevision(cluster.members, REVISION_TIMEOUT)
     end = began + deadline - RETURN_TIME
     reading = Reading(cluster, common, Future(), end)
-    pool = ThreadPoolExecutor(1)
+    pool = ThreadPoolExecutor(2)
+    external = pool.submit(_ask_external_members, reading)
     endpoint = pool.submit(_probe_endpoint_with_ca, reading)
     visits = fan_out(cluster.nodes, lambda node: _visit(node, reading), deadline=deadline)
     reading.ca.cancel()  # if no node returned it, nobody waits for it any longer
@@ -201,13 +207,14 @@ def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
     probe = None
     with suppress(FutureTimeout):
         probe = endpoint.result(timeout=reading.left)
+    answers = external.result() or {node.name: found[node.name].etcd for node in cluster.control_plane}
     pool.shutdown(wait=False, cancel_futures=True)
     return Snapshot(
         taken=wall,
         seconds=monotonic() - began,
         plan=Plan.of(cluster),
         nodes={name: visit.facts for name, visit in found.items()},
-        etcd=etcd_facts({node.name: found[node.name].etcd for node in cluster.control_plane}),
+        etcd=etcd_facts(answers),
         endpoint=probe,
     )
 
@@ -224,7 +231,8 @@ def _visit(node: Node, reading: Reading) -> Visit:
             answer = _ask_member(connection, reading) if node.role == "control_plane" else Answer(MemberStatus())
             return Visit(facts.result(), answer)
     finally:
-        reading.common.report(node.name, None)
+        if not reading.cluster.external_members:
+            reading.common.report(node.name, None)
 
 
 def _visit_or_error(node: Node, visit: Visit | CpkitError) -> Visit:
@@ -251,6 +259,7 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
             dns=[reading.cluster.dns_address, f"kubernetes.default.svc.{reading.cluster.spec.cluster_dns_domain}"],
             seconds=max(1.0, reading.left - ANSWER_TIME),
             layout=reading.cluster.spec.cluster_layout,
+            member=not reading.cluster.external_members,
         )
     except CpkitError as error:
         return NodeFacts(node.name, node.role, node.address, error=error.message, hint=error.hint)
@@ -268,13 +277,26 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
 def _ask_member(connection: Connection, reading: Reading) -> Answer:
     """Ask the node's etcd member with the node's own health-check certificate, whose key stays in memory."""
     try:
+        if reading.cluster.external_members:
+            reading.found_ca(*read_files(connection, CLUSTER_CA[:1], timeout=reading.left).values())
+            return Answer(MemberStatus())
         held = credentials(connection, timeout=reading.left)
-        with suppress(InvalidStateError):
-            reading.ca.set_result(held.cluster.decode())
+        reading.found_ca(held.cluster)
         with member_client(connection, held, timeout=CALL_TIMEOUT) as client:
             return ask_member(client, reading.common)
     except CpkitError as error:
         return Answer(MemberStatus(error=error.message))
+
+
+def _ask_external_members(reading: Reading) -> dict[str, Answer]:
+    def ask(member: ExternalMember) -> Answer:
+        with open_member(member, timeout=CALL_TIMEOUT) as client:
+            return ask_member(client, reading.common)
+
+    return {
+        name: answer if isinstance(answer, Answer) else Answer(MemberStatus(error=answer.message))
+        for name, answer in fan_out(reading.cluster.external_members, ask, deadline=reading.left).items()
+    }
 
 
 def _probe_endpoint_with_ca(reading: Reading) -> Probe | None:

@@ -1,6 +1,6 @@
 """Read what each etcd member says of itself and of the others."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from threading import Condition
@@ -9,9 +9,9 @@ from time import monotonic
 from cpkit.errors import CpkitError, Unreachable
 from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
-from cpkit.inventory.spec import Node
+from cpkit.inventory.spec import ExternalMember, Node, parse_endpoint
 from cpkit.snapshot.agent import ETCD_SETTINGS, etcd_files
-from cpkit.ssh import LARGEST_FILES, Connection, connect, read_files
+from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
 
 
 class CommonRevision:
@@ -108,6 +108,8 @@ PKI = "/etc/kubernetes/pki"
 FILES = tuple(
     f"{PKI}/{name}" for name in ("etcd/ca.crt", "etcd/healthcheck-client.crt", "etcd/healthcheck-client.key", "ca.crt")
 )
+FILES_OF_API_SERVER = tuple(path.replace("etcd/healthcheck", "apiserver-etcd") for path in FILES)
+API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 PORT = 2379
 
 
@@ -128,35 +130,50 @@ def credentials(connection: Connection, *, timeout: float) -> Credentials:
     except CpkitError as error:
         if isinstance(error, Unreachable) or not (moved := moved_files(connection, timeout=timeout)):
             raise
-    return Credentials(*read_files(connection, [moved.get(path, path) for path in FILES], timeout=timeout).values())
+    return _read_moved(connection, FILES, moved, timeout)
+
+
+def _read_moved(connection: Connection, usual: Iterable[str], moved: Mapping[str, str], timeout: float) -> Credentials:
+    paths = [moved.get(path, path) for path in usual]
+    held = read_files(connection, [*dict.fromkeys(paths)], timeout=timeout)  # etcd's CA may be that of the cluster
+    return Credentials(*(held[path] for path in paths))
 
 
 def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
-    """Where an etcd that kubespray has installed has its certificates and keys, by the paths that kubeadm has."""
-    done = connection.run(["cat", ETCD_SETTINGS], sudo=True, timeout=timeout, limit=LARGEST_FILES)
+    """Where a node has certificates and keys of an etcd that is not kubeadm's, by the paths that kubeadm has."""
+    done = connection.run(["cat", ETCD_SETTINGS, API_SERVER], sudo=True, timeout=timeout, limit=LARGEST_FILES)
     return etcd_files(done.stdout.decode(errors="replace"))
 
 
 @contextmanager
 def member_client(
-    connection: Connection, held: Credentials, *, timeout: float, port: int = PORT
+    connection: Connection,
+    held: Credentials,
+    *,
+    timeout: float,
+    port: int = PORT,
+    host: str = "127.0.0.1",
+    name: str = "",
 ) -> Iterator[client.MemberClient]:
-    """A client of the node's member, through the connection."""
-    name = connection.node.name
+    """A client of the node's member, or of one with another host and name, through the connection."""
+    name = name or connection.node.name
     with (
-        connection.tunnel(port) as (host, near),
+        connection.tunnel(port, host) as near,
         client.MemberClient(
-            host, near, ca=held.authorities, cert=held.certificate, key=held.key, timeout=timeout, node=name
+            *near, ca=held.authorities, cert=held.certificate, key=held.key, timeout=timeout, node=name, certified=host
         ) as member,
     ):
         yield member
 
 
 @contextmanager
-def open_member(node: Node, *, timeout: float) -> Iterator[client.MemberClient]:
-    """A client of a node's member, over a connection of its own; `timeout` is for each call."""
-    with (
-        connect(node) as connection,
-        member_client(connection, credentials(connection, timeout=timeout), timeout=timeout) as member,
-    ):
-        yield member
+def open_member(member: Node | ExternalMember, *, timeout: float) -> Iterator[client.MemberClient]:
+    """A client of a member, over a connection of its own; `timeout` is for each call."""
+    with first_answer(member.through if isinstance(member, ExternalMember) else [member], connect) as connection:
+        if isinstance(member, ExternalMember):
+            held = _read_moved(connection, FILES_OF_API_SERVER, moved_files(connection, timeout=timeout), timeout)
+            host, port = parse_endpoint(member.url.removeprefix("https://"))
+        else:
+            held, host, port = credentials(connection, timeout=timeout), "127.0.0.1", PORT
+        with member_client(connection, held, timeout=timeout, port=port, host=host, name=member.name) as opened:
+            yield opened

@@ -194,12 +194,12 @@ def main(whole: bool) -> Facts:
     found = processes()
     servers, kubelets = found.get("kube-apiserver", []), found.get("kubelet", [])
     arguments = servers[0]["arguments"] if servers else []
-    host_etcd = Path("/etc/etcd.env").exists()  # with a CA of its own
-    authorities = ("ca", "front-proxy-ca", *(() if host_etcd else ("etcd/ca",)))
+    stacked = Path(CONFIG, "manifests/etcd.yaml").exists()  # any other etcd has its CA elsewhere
+    authorities = ("ca", "front-proxy-ca", *(("etcd/ca",) if stacked else ()))
     facts: Facts = {
         "tool": next((name for program, name in OTHER_TOOLS.items() if program in found), ""),
         "installed_by_cpkit": Path("/etc/cpkit/cluster.json").exists(),
-        "host_etcd": host_etcd,
+        "host_etcd": Path("/etc/etcd.env").exists(),
         "pki": os.path.realpath(PKI),
         "processes": {name: found.get(name, []) for name in COMPONENTS},
         "kubelet": read_text(flag(kubelets[0]["arguments"], "config")) if kubelets else "",

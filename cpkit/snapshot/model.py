@@ -220,6 +220,12 @@ class Plan:
     pods: str = "10.244.0.0/16"  # their addresses
     layout: str = "cpkit"
     jump: bool = False  # whether SSH reaches the nodes through another host
+    external_etcd: dict[str, str] = field(default_factory=dict)  # member -> URL
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """What the members of etcd are called: unless it is external, as the control-plane nodes."""
+        return tuple(self.external_etcd or self.control_plane)
 
     @cached_property
     def by_address(self) -> Mapping[str, str]:
@@ -245,6 +251,7 @@ class Plan:
             pod_network=cluster.spec.cluster_pod_network if cluster.spec.cluster_layout == "cpkit" else "",
             pods=str(cluster.spec.cluster_pod_cidr),
             layout=cluster.spec.cluster_layout,
+            external_etcd=cluster.spec.cluster_external_etcd,
             jump=any(node.ssh.proxy_jump for node in cluster.nodes),
         )
 
@@ -310,6 +317,11 @@ class Snapshot:
     endpoint: Probe | None = None  # /readyz as the API's clients see it; None without a CA to verify it against
 
     @cached_property
+    def names(self) -> tuple[str, ...]:
+        """Those of the nodes, and of the members of an external etcd."""
+        return tuple(dict.fromkeys((*self.nodes, *self.plan.external_etcd)))
+
+    @cached_property
     def control_plane(self) -> Mapping[str, NodeFacts]:
         """The control-plane nodes by name."""
         return {name: self.nodes[name] for name in self.plan.control_plane}
@@ -349,8 +361,14 @@ class Snapshot:
         found = (facts.host.kube_nodes for facts in self.control_plane.values() if facts.host)
         return next((nodes for nodes in found if nodes is not None), None)
 
+    def machine_of(self, member: str) -> NodeFacts:
+        """What is known of a member's machine; of an external one, nothing."""
+        return NodeFacts(member, "etcd", "") if self.plan.external_etcd else self.nodes[member]
+
     def member_node(self, row: MemberRow) -> str:
         """The node a member lives on, found by its peer address; "" for a stranger."""
+        if external := self.plan.external_etcd:
+            return next((name for name, url in external.items() if url in row.client_urls), "")
         nodes = self.plan.by_address
         return next((nodes[host] for host in row.hosts if host in nodes), "")
 

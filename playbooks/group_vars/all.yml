@@ -3,6 +3,7 @@
 cluster_kubernetes_version: "{{ lookup('cpkit', 'kubernetes_version') }}"
 cluster_emulated_version: ""
 cluster_etcd_version: ""
+cluster_external_etcd: {}
 cluster_service_cidr: 10.96.0.0/12
 cluster_pod_cidr: 10.244.0.0/16
 cluster_layout: cpkit

@@ -78,6 +78,22 @@ def test_a_command_refuses_and_names_another(inventory: Path, words: str) -> Non
     assert refused.value.hint.startswith("Instead: ")
 
 
+@pytest.mark.parametrize("words", ["restore etcd", "etcd recover"])
+@pytest.mark.parametrize(
+    ("variable", "text"),
+    [
+        ("cluster_external_etcd: {e1: 'https://127.0.0.1:1'}", "an external etcd"),
+        ("kube_apiserver_extra_args: {etcd-servers-overrides: '/events#https://127.0.0.1:1'}", "a second etcd"),
+    ],
+)
+def test_no_restore_begins_beside_an_etcd_that_would_run_on(
+    inventory: Path, words: str, variable: str, text: str
+) -> None:
+    inventory.write_text(inventory.read_text().replace("kubeadm", f"kubeadm, {variable}"))
+    with pytest.raises(Refused, match=text):
+        invoke(app, *words.split(), "-i", str(inventory))
+
+
 CARE = ("rotate-certs", "upgrade plan", "upgrade rolling --to 1.37", "restore etcd", "etcd recover")
 
 

@@ -1,6 +1,7 @@
 """A kubeadm cluster in a lab, and what its tests ask of it."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,15 @@ def succeed(*words: str) -> str:
     assert done.returncode == Exit.OK, done.stdout + done.stderr
     print(done.stdout)  # noqa: T201 - a measurement
     return done.stdout
+
+
+def drilled_backup(inventory: Path | str, folder: Path) -> Any:
+    """Take a backup, and return what its drill has found."""
+    identity, store = str(folder / "backup.key"), ("--store", str(folder / "store"))
+    recipient = re.findall(r"age1\w+", succeed("backup", "key", identity))[0]
+    succeed("backup", "etcd", "-i", str(inventory), *store, "--recipient", recipient)
+    drilled = succeed("backup", "verify", "latest", *store, "--identity", identity, "--drill", "-o", "json")
+    return json.loads(drilled)[0]["drill"]
 
 
 def problems(inventory: Path | str) -> dict[tuple[str, str], str]:

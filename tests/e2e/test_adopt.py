@@ -1,7 +1,6 @@
 """A cluster of kubeadm's is found, backed up and restored for a test, and nothing is changed on its machines."""
 
 import json
-import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Endpoint
 from cpkit.operations.lab.kubeadm import adopt_options
 from cpkit.waiting import wait_for
-from tests.e2e.kubeadm import STATE, kubeadm_cluster, problems, succeed
+from tests.e2e.kubeadm import STATE, drilled_backup, kubeadm_cluster, problems
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
 pytestmark = pytest.mark.long
@@ -36,7 +35,7 @@ def adopt(lab: Lab, folder: Path, *more: str) -> subprocess.CompletedProcess[str
 
 
 def test_an_adopted_cluster_has_a_proven_backup_and_is_unchanged(lab: Lab, tmp_path: Path) -> None:
-    made, prod, store = load_inventory(lab.inventory), tmp_path / "prod", str(tmp_path / "store")
+    made, prod = load_inventory(lab.inventory), tmp_path / "prod"
     before = {node.name: lab.on(node.name, STATE) for node in made.nodes}
     done = adopt(lab, prod)
     assert done.returncode == Exit.OK, done.stderr
@@ -48,10 +47,7 @@ def test_an_adopted_cluster_has_a_proven_backup_and_is_unchanged(lab: Lab, tmp_p
     adopted = load_inventory(prod)
     assert (adopted.spec.cluster_layout, adopted.endpoint) == ("kubeadm", Endpoint(made.endpoint.host, API_PORT))
     assert (adopted.spec.kubernetes, adopted.spec.etcd) == (made.spec.kubernetes, made.spec.etcd)
-    identity = str(tmp_path / "backup.key")
-    recipient = re.findall(r"age1\w+", succeed("backup", "key", identity))[0]
-    succeed("backup", "etcd", "-i", str(prod), "--store", store, "--recipient", recipient)
-    succeed("backup", "verify", "latest", "--store", store, "--identity", identity, "--drill")
+    assert drilled_backup(prod, tmp_path)["keys"] > 100
     assert problems(prod) == {}
     assert {node.name: lab.on(node.name, STATE) for node in made.nodes} == before
 

@@ -62,12 +62,10 @@ def without(machine: Machine, component: str) -> Machine:
         (replace(CP1, installed_by_cpkit=True), "it belongs to a cluster that cpkit has installed"),
         (without(CP1, "kube-apiserver"), "no kube-apiserver runs on it"),
         (
-            given(CP1, "kube-apiserver", "--etcd-servers-overrides=/events#https://10.203.2.11:2382"),
-            "its API server uses a second etcd, which no backup would have: /events#https://10.203.2.11:2382",
+            given(CP1, "kube-apiserver", "--etcd-servers=http://10.203.2.41:2379"),
+            "its API server uses etcd without TLS, or by IPv6: http://10.203.2.41:2379",
         ),
-        (without(CP1, "etcd"), "its API server uses an external etcd, https://127.0.0.1:2379"),
-        (given(CP1, "etcd", pod=False), "etcd runs as a service, and not as a static Pod"),
-        (replace(without(CP1, "kube-apiserver"), host_etcd=True), "it has a member of etcd, but no kube-apiserver"),
+        (given(CP1, "kube-apiserver", pod=False), "kube-apiserver runs as a service, and not as a static Pod"),
         (
             replace(given(CP1, "kube-apiserver", "--etcd-servers-overrides=/events#a,/secrets#b"), host_etcd=True),
             "its API server uses a second etcd, which no backup would have: /events#a,/secrets#b",
@@ -96,6 +94,23 @@ def test_a_node_of_kubespray_is_told_from_one_of_kubeadm(service: bool) -> None:
     machine = replace(given(machine, "etcd", pod=not service), host_etcd=service, pki="/etc/kubernetes/ssl")
     assert not [*refusals.refuse_machine("cp1", machine)]
     assert settings_of({"cp1": machine}, CLUSTER).values["cluster_layout"] == "kubespray"
+
+
+def test_members_beyond_the_control_plane_are_external_and_named_by_their_nodes() -> None:
+    places = {"etcd1": CLUSTER.nodes[0].address, "etcd2": CLUSTER.nodes[1].address, "Etcd_3": "e3.example", "cp1": "e4"}
+    urls = [f"https://{host}:2379" for host in places.values()]
+    rows = tuple(
+        MemberRow("a1", name, (f"https://{host}:2380",), client_urls=("https://127.0.0.1:2379", url))
+        for (name, host), url in zip(places.items(), urls, strict=True)
+    )
+
+    def found(count: int, *, pod: bool) -> dict[str, str]:
+        machine = replace(given(CP1, "etcd", pod=pod), host_etcd=not pod, member=Member(members=rows[:count]))
+        return refusals.external_members(machine, CLUSTER)
+
+    assert found(4, pod=False) == dict(zip(("cp1", "wk1", "etcd-3", "etcd-a1"), urls, strict=True))
+    assert [*found(2, pod=False)] == ["cp1", "wk1"]
+    assert found(1, pod=False) == found(4, pod=True) == {}
 
 
 def test_an_etcd_beside_that_of_the_cluster_is_not_taken_for_it() -> None:

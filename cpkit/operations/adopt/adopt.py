@@ -77,9 +77,12 @@ def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoptio
     first = read_control_plane_node(node, whole=True)
     refuse([*refusals.refuse_machine(name, first)])
     cluster, rows = first.cluster or FoundCluster(()), first.member.members
-    refuse([*refusals.refuse_unmatched(cluster, rows), *refusals.refuse_addresses(cluster, _services(first))])
+    external = refusals.external_members(first, cluster)
+    unmatched = () if external else refusals.refuse_unmatched(cluster, rows)
+    refuse([*unmatched, *refusals.refuse_addresses(cluster, _services(first))])
     _require_name(name, first, cluster)
-    nodes = {each.name: each for each in refusals.control_plane_of(cluster, rows)}
+    labelled = [each for each in cluster.nodes if each.control_plane or each.name == name]
+    nodes = {each.name: each for each in (labelled if external else refusals.control_plane_of(cluster, rows))}
     require_known((host for host, _ in request.hosts), nodes, "a control-plane node")
     reached = {each.name: each.address for each in nodes.values()} | dict(request.hosts)
     others = [
@@ -124,7 +127,9 @@ def _require_name(name: str, machine: Machine, cluster: FoundCluster) -> None:
 
 
 def _refuse(name: str, machine: Machine, node: FoundNode, cluster: FoundCluster, first: Machine) -> Iterator[Refusal]:
-    found = [*refusals.refuse_machine(name, machine), *refusals.refuse_external_etcd(name, machine, cluster)]
+    found = [*refusals.refuse_machine(name, machine)]
+    if not refusals.external_members(first, cluster):
+        found += refusals.refuse_external_etcd(name, machine, cluster)
     yield from found or refusals.refuse_stranger(name, machine, node.addresses, first)
 
 
@@ -136,7 +141,10 @@ def notes_on(
     machines: Mapping[str, Machine], cluster: FoundCluster, inventory: InitRequest, now: float
 ) -> Iterator[str]:
     """What somebody who looks after the cluster should know."""
-    yield from _notes_on_etcd(machines)
+    external = inventory.found.get("cluster_external_etcd")
+    if external:
+        yield "etcd is external: cpkit asks it and backs it up, but does not restore, renew or upgrade it"
+    yield from _notes_on_etcd(machines, len(external or machines))
     host = inventory.endpoint.partition(":")[0]
     if owner := next((node.name for node in cluster.nodes if host in {node.name, *node.addresses}), ""):
         yield f"the endpoint {host} is {owner} itself: without that machine, clients do not reach the API"
@@ -170,8 +178,7 @@ def _notes_on_other_tools(machines: Mapping[str, Machine], cluster: FoundCluster
         yield f"{join(cluster.managers)} acts on the same nodes: pause it before cpkit changes them"
 
 
-def _notes_on_etcd(machines: Mapping[str, Machine]) -> Iterator[str]:
-    count = len(machines)
+def _notes_on_etcd(machines: Mapping[str, Machine], count: int) -> Iterator[str]:
     if any(map(refusals.keeps_events_apart, machines.values())):
         yield "a second etcd has the Events: it is in no backup, and cpkit health does not ask it"
     if count % 2 == 0:

@@ -9,14 +9,14 @@ from cpkit.change.refusals import Refusal, format_refusals
 from cpkit.errors import Refused, Unreachable
 from cpkit.etcd.client import MemberRow
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import is_address
+from cpkit.inventory.spec import is_address, is_member_url
 from cpkit.pki.certificates import certificate_from_pem
 from cpkit.snapshot.adoption import FoundCluster, FoundNode, Machine
 
 PKI = "/etc/kubernetes/pki"
 SUPPORTED = (
-    "cpkit adopts clusters of kubeadm, whose etcd, kube-apiserver, kube-controller-manager and kube-scheduler are "
-    f"static Pods with keys in {PKI}, and those of kubespray with etcd on the control-plane nodes."
+    f"cpkit adopts clusters of kubeadm and kubespray, whose control plane is static Pods with keys in {PKI}, and whose "
+    "objects, but for Events, are in one etcd that serves by TLS."
 )
 _HOST = re.compile(r"//(\[[^\]]+\]|[^:/,]+)")
 # The flags that say where the keys are, and the files that cpkit reads.
@@ -36,7 +36,7 @@ def refuse(refusals: Sequence[Refusal]) -> None:
 
 def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
     """A control plane that something else than kubeadm runs, or that does not answer."""
-    server, etcd = machine.process("kube-apiserver"), machine.process("etcd")
+    server = machine.process("kube-apiserver")
 
     def tool(text: str, hint: str = SUPPORTED) -> Refusal:
         return Refusal("tool", text, hint, name)
@@ -52,18 +52,13 @@ def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
         yield Refusal("expired", text, hint, name)
     elif not server:
         hint = "Is it a control-plane node? If so, look there: crictl ps -a; journalctl -u kubelet"
-        apart = etcd and machine.host_etcd
-        yield (
-            tool("it has a member of etcd, but no kube-apiserver")
-            if apart
-            else tool("no kube-apiserver runs on it", hint)
-        )
+        yield tool("no kube-apiserver runs on it", hint)
     elif (overrides := server.flag("etcd-servers-overrides")) and not keeps_events_apart(machine):
         yield tool(f"its API server uses a second etcd, which no backup would have: {overrides}")
-    elif not etcd:
-        yield tool(f"its API server uses an external etcd, {server.flag('etcd-servers')}")
-    elif not (server.pod and (etcd.pod or machine.host_etcd)):
-        yield tool(f"{'etcd' if server.pod else 'kube-apiserver'} runs as a service, and not as a static Pod")
+    elif not any(map(is_member_url, machine.etcd_servers)):
+        yield tool(f"its API server uses etcd without TLS, or by IPv6: {server.flag('etcd-servers')}")
+    elif not server.pod:
+        yield tool("kube-apiserver runs as a service, and not as a static Pod")
     elif elsewhere := list(_keys_elsewhere(machine)):
         yield tool(f"its keys are in another place: {join(elsewhere)}")
     else:
@@ -71,10 +66,10 @@ def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
 
 
 def keeps_events_apart(machine: Machine) -> bool:
-    """Whether there is kubespray's second etcd, for Events alone, without which a cluster can be restored."""
+    """Whether there is a second etcd for Events alone, without which a cluster can be restored."""
     server = machine.process("kube-apiserver")
     overrides = server.flag("etcd-servers-overrides") if server else ""
-    return machine.host_etcd and all(override.startswith("/events#") for override in overrides.split(","))
+    return all(override.startswith("/events#") for override in overrides.split(","))
 
 
 def _keys_elsewhere(machine: Machine) -> Iterator[str]:
@@ -122,6 +117,22 @@ def refuse_unmatched(cluster: FoundCluster, members: Sequence[MemberRow]) -> Ite
 def control_plane_of(cluster: FoundCluster, members: Sequence[MemberRow]) -> tuple[FoundNode, ...]:
     """The Nodes that have a member of etcd, whatever their labels say."""
     return tuple(node for node in cluster.nodes if any(_has(node, row) for row in members))
+
+
+def external_members(machine: Machine, cluster: FoundCluster) -> dict[str, str]:
+    """The names and URLs of the members, unless kubeadm or kubespray has put one on each control-plane node alone."""
+    etcd, rows = machine.process("etcd"), machine.member.members
+    stacked = {node for node in cluster.nodes if node.control_plane} == {*control_plane_of(cluster, rows)}
+    if (etcd and etcd.pod) or (machine.host_etcd and stacked and not any(refuse_unmatched(cluster, rows))):
+        return {}
+    found, taken = dict[str, str](), {node.name for node in cluster.nodes}
+    for row in rows:
+        own = re.sub("[^a-z0-9]+", "-", row.name.lower()).strip("-")
+        own = own if own and own not in {*taken, *found} else f"etcd-{row.id}"
+        name = next((node.name for node in cluster.nodes if _has(node, row) and node.name not in found), own)
+        if urls := [*filter(is_member_url, row.client_urls)]:  # one that has never started has none
+            found[name] = min(urls, key=lambda url: url.startswith(("https://127.", "https://localhost:")))
+    return dict(sorted(found.items()))
 
 
 def _has(node: FoundNode, row: MemberRow) -> bool:

@@ -15,6 +15,7 @@ from ruamel.yaml import YAML
 
 from cpkit.health.quorum import join
 from cpkit.inventory.spec import API_PORT, ClusterSpec, variables_schema
+from cpkit.operations.adopt.refusals import external_members
 from cpkit.paths import ansible_root
 from cpkit.pki.certificates import certificate_from_pem, sans_of
 from cpkit.snapshot.adoption import FoundCluster, Machine, Process
@@ -65,6 +66,7 @@ def settings_of(machines: Mapping[str, Machine], cluster: FoundCluster) -> Setti
     first = next(iter(machines.values()))
     values = _of_cluster(first) | _of_etcd(first)
     values["cluster_extra_sans"] = _extra_names(machines, cluster, values)
+    values["cluster_external_etcd"] = external_members(first, cluster)
     lost = [*_beside_flags(machines)]
     for component, role in ROLES.items():
         found = {name: _deviations(component, name, machine, values) for name, machine in machines.items()}

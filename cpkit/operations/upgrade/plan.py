@@ -6,7 +6,6 @@ from typing import Literal
 
 from cpkit.backup.keys import EncryptWith
 from cpkit.change.components import (
-    COMPONENTS,
     KUBERNETES,
     Round,
     Target,
@@ -77,13 +76,14 @@ def plan_upgrade(snapshot: Snapshot, target: Target, only: Collection[str] = ())
     """Plan one step on the cluster as it is now."""
     passes = upgrade_passes(snapshot, target, only)
     rounds = tuple(made for each in passes if (made := _make_round(each, target, snapshot)).nodes)
-    pairs = [(node, component) for node in snapshot.control_plane for component in COMPONENTS]
+    components = [component for group in groups_of(snapshot) for component in group.components]
+    pairs = [(node, component) for node in snapshot.control_plane for component in components]
     changes = tuple(_component_change(snapshot, node, component, target) for node, component in pairs)
     refusals = [each for pair in pairs for each in refuse_version(snapshot, *pair, target)]
     if rounds:
         refusals += refuse_closed_gate(snapshot, rounds[0].nodes[0])
     names = {each.name for each in passes}
-    enabled = allowed_downgrade(snapshot)
+    enabled = allowed_downgrade(snapshot) if "etcd" in components else ""
     return UpgradePlan(
         cluster=snapshot.plan.cluster,
         target=target,

@@ -35,6 +35,11 @@ cluster_kubernetes_version: 1.36.3
 # etcd version; the table's own for the minor if empty.
 # cluster_etcd_version: ''
 
+# Members of an etcd that is not part of an adopted control plane, with the URLs that they advertise
+# to clients. One that is on a node has that node's name.
+# For example: {etcd1: https://192.0.2.41:2379}
+# cluster_external_etcd: {}
+
 # Addresses of Services.
 # cluster_service_cidr: 10.96.0.0/12
 
