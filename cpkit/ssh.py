@@ -46,6 +46,7 @@ CHUNK = 1 << 20
 LARGEST_OUTPUT = 128 << 20  # bytes; kubectl's list of the 5000 nodes that Kubernetes supports has fewer
 LARGEST_FILES = 16 << 20  # bytes of the keys, certificates and settings that are read at once
 PROBE_TIMEOUT = 2.0  # seconds for an open connection to show that the machine still answers
+SLOWEST_CLIENT = 3600.0  # seconds in which the client of a tunnel may read nothing
 REJECTED_FOR = 10.0  # seconds until the next attempt: sshd locks out who fails more often than every 5 seconds
 PAUSES = (0.5, 1.0, 2.0, 0.0)  # seconds before sshd is asked again that had too many new connections
 DROPPED = re.compile("kex_exchange_identification: .*(closed by remote host|reset by peer)")
@@ -488,6 +489,8 @@ class Connection:
     def _relay(self, near: socket.socket, target: tuple[str, str]) -> None:
         # When nothing listens over there, or SSH is gone, the client just sees its connection closed.
         relay = shlex.join(["python3", "-ISc", RELAY, *target])
+        # ssh makes its input non-blocking, which is this same socket: only with a time-out does Python wait for room.
+        near.settimeout(SLOWEST_CLIENT)
         with near, self._start(relay, stdin=near, stdout=subprocess.PIPE) as process, suppress(OSError):
             pipe = cast("IO[bytes]", process.stdout).fileno()
             data, begin = b"", BEGIN.encode()

@@ -1,6 +1,7 @@
 """Connection against a real sshd: commands, files, tunnels, deadlines."""
 
 import os
+import select
 import signal
 import socket
 import threading
@@ -163,3 +164,17 @@ def test_five_nodes_are_connected_at_once(server: Sshd) -> None:
     found = fan_out(nodes, hostname, deadline=20)
     assert list(found) == [node.name for node in nodes]
     assert len(set(found.values())) == 1
+
+
+def test_a_tunnel_waits_for_a_client_that_reads_late(server: Sshd) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as far,
+        connect(server.node()) as opened,
+        opened.tunnel(far.getsockname()[1]) as address,
+        socket.create_connection(address, timeout=30) as client,
+    ):
+        sent = 0
+        with far.accept()[0] as sender:
+            while select.select([], [sender], [], 1)[1]:  # until every buffer on the way is full
+                sent += sender.send(bytes(1 << 16), socket.MSG_DONTWAIT)
+        assert sum(map(len, iter(lambda: client.recv(1 << 20), b""))) == sent
