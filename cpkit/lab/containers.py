@@ -45,6 +45,7 @@ SERVICES_TIMEOUT = 30  # seconds that a machine which accepts SSH is given to st
 BOOTED = ("running", "degraded", "waiting")
 INOTIFY = Path("/proc/sys/fs/inotify/max_user_instances")
 MEMINFO = Path("/proc/meminfo")
+USUAL_SHARES = 1024
 LEAST_MEMORY = 1 << 30  # for a machine
 # The second is for hierarchies of version 1, where each group counts its own alone.
 KILLED = "cat /sys/fs/cgroup/memory.events 2>&- || find /sys/fs/cgroup/memory -name memory.oom_control -exec cat {} +"
@@ -105,6 +106,14 @@ def memory_limit(layout: Layout, machine: Machine) -> int:
     return max(ours, LEAST_MEMORY)
 
 
+def cpu_shares(layout: Layout, machine: Machine) -> int | None:
+    """A machine's weight while the host is busy, if not the usual one. All workers together count as two machines.
+
+    In the world the control plane has processors of its own. Here, dozens of busy workers would leave etcd none.
+    """
+    return 2 * USUAL_SHARES // layout.workers if machine.role == "worker" and layout.workers > 2 else None
+
+
 def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> None:
     artifacts = cache_dir() / "artifacts"
     artifacts.mkdir(parents=True, exist_ok=True)
@@ -118,6 +127,7 @@ def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> Non
         mac_address=machine.mac,
         privileged=True,
         memory=memory_limit(layout, machine),
+        cpu_shares=cpu_shares(layout, machine),
         pids_limit=-1,
         # Container images need another file system than an overlay.
         volumes=[(artifacts, ARTIFACTS_ON_NODE, "ro"), ("/var/lib/containerd",)],

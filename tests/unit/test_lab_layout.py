@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.errors import UsageError
+from cpkit.lab.containers import cpu_shares
 from cpkit.lab.layout import (
     RESERVED_NUMBERS,
     Layout,
@@ -110,3 +111,10 @@ def test_every_machine_has_its_host_key_pinned() -> None:
     assert known_hosts(layout, {"cp1": "ssh-ed25519 AAA", "lb1": "ssh-ed25519 BBB"}) == (
         "10.203.1.11 ssh-ed25519 AAA\n10.203.1.21 ssh-ed25519 BBB\n"
     )
+
+
+@pytest.mark.parametrize("workers", [2, 3, 55, 200])
+def test_no_number_of_workers_takes_the_processors_from_the_control_plane(workers: int) -> None:
+    layout = Layout("big", 0, workers=workers)
+    weights = {machine.name: cpu_shares(layout, machine) or 1024 for machine in layout.machines}
+    assert weights["cp1"] / sum(weights.values()) >= 1 / 7
