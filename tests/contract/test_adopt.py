@@ -19,8 +19,8 @@ def test_a_machine_without_kubernetes_is_refused_and_nothing_is_written(
     known = server.pin(tmp_path / "known_hosts")
     way = ("--user", getpass.getuser(), "--key", str(server.key))
     options = f"-o Port={server.port} -o UserKnownHostsFile={known}"
-    # Other tests may run an etcd on this machine.
-    refusal = "cp1: (no kube-apiserver runs on it|etcd runs as a service)"
+    # Other tests may run an API server on this machine.
+    refusal = "cp1: (no kube-apiserver runs on it|kube-apiserver runs as a service)"
     with pytest.raises(Refused, match=refusal) as caught:
         invoke(adopt_app, "prod", "--host", "cp1=127.0.0.1", *way, "--ssh-args", options)
     assert "nothing was changed on any machine" in caught.value.hint
