@@ -243,10 +243,23 @@ class Directory:
 
 
 def extract(archive: Path, target: Path) -> None:
+    """Unpack the contents of files, and nothing else: Debian 12 has Python 3.11.2, whose tarfile has no filters."""
+    written: dict[str, Path] = {}
     try:
         with tarfile.open(archive) as tar:
-            tar.extractall(target, filter="data")
-    except (tarfile.TarError, EOFError, lzma.LZMAError, zlib.error) as error:
+            for entry in tar:
+                path = (target / entry.name).resolve()
+                if not path.is_relative_to(target.resolve()):
+                    raise CpkitError(f"{archive} has {entry.name}, which is outside of it", hint="Export it again.")
+                if content := tar.extractfile(entry):  # of a link, that of the entry which it names
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    if entry.islnk() and entry.linkname in written:
+                        link(written[entry.linkname], path)
+                        continue
+                    with path.open("wb") as file:
+                        shutil.copyfileobj(content, file)
+                    written[entry.name] = path
+    except (tarfile.TarError, KeyError, RecursionError, EOFError, lzma.LZMAError, zlib.error) as error:
         raise CpkitError(f"{archive} cannot be unpacked: {error}", hint="Copy or export it again.") from error
 
 
