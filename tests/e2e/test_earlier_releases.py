@@ -5,10 +5,8 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -30,8 +28,8 @@ NEWEST = [*version_table().minors.values()][-1].kubernetes
 def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
     """Install a release from git into a virtual environment of its own, and return how to call it."""
     done = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=BytesIO(done.stdout)) as source:
-        source.extractall(folder / "source", filter="data")
+    (folder / "source").mkdir(parents=True)
+    subprocess.run(["tar", "--extract"], input=done.stdout, cwd=folder / "source", check=True)
     subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
     pip = (folder / "venv" / "bin" / "python", "-m", "pip", "install", "--quiet", "--editable")
     subprocess.run([*pip, f"{folder}/source[lab,operator,s3]"], check=True)
