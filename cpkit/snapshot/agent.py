@@ -505,7 +505,7 @@ class StaticPods(Services):
 
     def moved(self) -> dict[str, str]:
         """Tell where the certificates and keys are of an etcd that kubeadm has not installed."""
-        return etcd_files(read_text(ETCD_SETTINGS) + read_text(self.definition("kube-apiserver")))
+        return etcd_files(read_text(ETCD_SETTINGS) + "\n" + read_text(self.definition("kube-apiserver")))
 
 
 ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service

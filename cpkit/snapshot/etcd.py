@@ -141,7 +141,8 @@ def _read_moved(connection: Connection, usual: Iterable[str], moved: Mapping[str
 
 def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
     """Where a node has certificates and keys of an etcd that is not kubeadm's, by the paths that kubeadm has."""
-    done = connection.run(["cat", ETCD_SETTINGS, API_SERVER], sudo=True, timeout=timeout, limit=LARGEST_FILES)
+    lines = ["grep", "--no-filename", "--ignore-case", "etcd", ETCD_SETTINGS, API_SERVER]  # either may be missing
+    done = connection.run(lines, sudo=True, timeout=timeout, limit=LARGEST_FILES)
     return etcd_files(done.stdout.decode(errors="replace"))
 
 
