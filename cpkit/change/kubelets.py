@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from cpkit.change.passes import prepare_restart
 from cpkit.change.plays import Plays
 from cpkit.change.rolling import Halt
 from cpkit.errors import CpkitError, Interrupted, Refused
@@ -300,7 +301,10 @@ def change_kubelets(
     Their Nodes are drained first, and the next ones only when they are ready and what was evicted runs again.
     """
     cluster = plays.cluster
-    playbook = "steps/kubeadm_kubelets.yml" if cluster.spec.cluster_layout == "kubeadm" else "steps/kubelets.yml"
+    # A kubelet of another minor takes static Pods for new ones, and so restarts the control plane of its node.
+    static = {node.name for node in cluster.control_plane if cluster.spec.cluster_layout == "kubeadm"}
+    playbook = "steps/kubeadm_kubelets.yml" if static else "steps/kubelets.yml"
+    asked: dict[str, Any] = {"gate_asked": True} if static else {}
     for batch in _batches(cluster, names, at_once):
         if halt.asked:
             raise Interrupted(f"stopped before {batch[0]}, as you asked", hint="Run the same command again to resume.")
@@ -309,7 +313,9 @@ def change_kubelets(
             _note_ready(cluster, batch)
             drain(cluster, batch, selector=NOT_OPERATOR)
             try:
-                plays.play(playbook, limit=",".join(batch), kubelets_at_once=len(batch), **variables)
+                if batch[0] in static:
+                    prepare_restart(plays, batch[0])
+                plays.play(playbook, limit=",".join(batch), kubelets_at_once=len(batch), **variables, **asked)
             except CpkitError:
                 with suppress(CpkitError):  # the first error is the one to show
                     undrain(cluster, batch)

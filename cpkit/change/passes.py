@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from cpkit.availability import Monitor
 from cpkit.change.members import hand_over_leadership, members_over_ssh
 from cpkit.change.plays import Plays
-from cpkit.change.rolling import Engine, Halt, Pass, Turn
+from cpkit.change.rolling import GATE_TIMEOUT, Engine, Halt, Pass, Turn
 from cpkit.errors import CpkitError, Locked
+from cpkit.health.checks import raise_blocking, wait_until_healthy
+from cpkit.health.gate import gate_before
 from cpkit.health.maintenance import next_leader
 from cpkit.health.quorum import leader
 from cpkit.run import Step
@@ -46,6 +49,16 @@ def run_passes(
         allow_degraded=allow_degraded,
         step_down=_leader_step_down(plays),
     ).run(passes)
+
+
+def prepare_restart(plays: Plays, node: str) -> None:
+    """Wait until a control-plane node may go down outside of a pass, and have another one lead etcd."""
+    judge = partial(gate_before, node=node, restart=True)
+    snapshot, found = wait_until_healthy(collect_and_log_leader(plays), judge, deadline=GATE_TIMEOUT)
+    raise_blocking(found, f"{node} may not be touched now", f"For details: cpkit gate before {node}")
+    if leader(snapshot) == node and (to := next_leader(snapshot, node)):
+        hand_over_leadership(members_over_ssh(plays.cluster), snapshot, to)
+        plays.listener.say(f"etcd's leadership moved from {node} to {to}")
 
 
 def explain_stop(error: CpkitError, node: str) -> CpkitError:

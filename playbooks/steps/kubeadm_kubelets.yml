@@ -6,6 +6,8 @@
   serial: "{{ kubelets_at_once | default(1) }}"
   any_errors_fatal: true
   roles:
+    - role: gate
+      when: inventory_hostname in groups['control_plane']
     - role: lock
       vars:
         lock_kubeadm: true

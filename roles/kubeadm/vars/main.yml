@@ -8,3 +8,10 @@ kubeadm__dnf: [dnf, install, --assumeyes, "--setopt=disable_excludes=all,*"]
 kubeadm__rpms: "{{ kubeadm__programs | product(['-' ~ cluster__kubernetes]) | map('join') }}"
 kubeadm__packages: "{{ kubeadm__programs | product(['=' ~ cluster__kubernetes ~ '-*']) | map('join') }}"
 kubeadm__folders: [/usr/bin, /usr/local/bin]
+kubeadm__static_pods: >-
+  {{ ((kubeadm__pods.stdout | from_json)['items'] or [] if kubeadm__pods.rc == 0 else [])
+     | selectattr('metadata.labels.tier', 'defined') | selectattr('metadata.labels.tier', 'eq', 'control-plane')
+     | selectattr('metadata.namespace', 'eq', 'kube-system') }}
+kubeadm__pods_ready: >-
+  {{ kubeadm__static_pods | map(attribute='status.conditions', default=[]) | flatten
+     | selectattr('type', 'eq', 'Ready') | selectattr('status', 'eq', 'True') | length == kubeadm__static_pods | length >= 3 }}
