@@ -45,6 +45,7 @@ SERVICES_TIMEOUT = 30  # seconds that a machine which accepts SSH is given to st
 BOOTED = ("running", "degraded", "waiting")
 INOTIFY = Path("/proc/sys/fs/inotify/max_user_instances")
 MEMINFO = Path("/proc/meminfo")
+AT_ONCE = 12  # machines; more would take so long to boot that they count as failed
 USUAL_SHARES = 1024
 LEAST_MEMORY = 1 << 30  # for a machine
 # The second is for hierarchies of version 1, where each group counts its own alone.
@@ -107,11 +108,11 @@ def memory_limit(layout: Layout, machine: Machine) -> int:
 
 
 def cpu_shares(layout: Layout, machine: Machine) -> int | None:
-    """A machine's weight while the host is busy, if not the usual one. All workers together count as two machines.
+    """A machine's weight while the host is busy, if not the usual one. All workers together count as two others.
 
     In the world the control plane has processors of its own. Here, dozens of busy workers would leave etcd none.
     """
-    return 2 * USUAL_SHARES // layout.workers if machine.role == "worker" and layout.workers > 2 else None
+    return USUAL_SHARES * layout.workers // 2 if machine.role != "worker" and layout.workers > 2 else None
 
 
 def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> None:
@@ -305,8 +306,8 @@ def inspect(name: str) -> Lab:
 
 
 def on_each(machines: Iterable[Machine], work: Callable[[Machine], T]) -> dict[Machine, T]:
-    """Work on all machines at once; raise one error that names every failure."""
-    with ThreadPoolExecutor(max_workers=32) as pool:
+    """Work on many machines at once; raise one error that names every failure."""
+    with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
         futures = {machine: pool.submit(work, machine) for machine in machines}
     errors = [error for future in futures.values() if (error := future.exception())]
     if len(errors) == 1 or not all(isinstance(error, CpkitError) for error in errors):
