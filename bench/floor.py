@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 
-from cpkit.binaries.fetch import ensure
+from cpkit.binaries.fetch import by_name, cluster_targets, fetch, runtime_targets
 from cpkit.errors import CpkitError
 from cpkit.inventory.spec import Cluster, Node
 from cpkit.lab.containers import path_on_node
@@ -77,7 +77,8 @@ def _script(cluster: Cluster, node: Node, binaries: str) -> str:
 def _copy_binaries(cluster: Cluster) -> str:
     """Write the commands that put the binaries where the units look for them; what is the same is copied once."""
     lines, copied = [], dict[str, str]()
-    for binary in ensure(cluster.spec.kubernetes, cluster.spec.etcd).values():
+    targets = (*cluster_targets(cluster.spec.kubernetes, cluster.spec.etcd), *runtime_targets(cluster.spec.kubernetes))
+    for binary in by_name(map(fetch, targets)).values():
         home = f"/opt/cpkit/{binary.component}"
         target = f"{home}/{binary.version}/{binary.name}"
         source = path_on_node(binary.path)

@@ -43,12 +43,15 @@ class Version:
 
 @dataclass(frozen=True)
 class Minor:
-    """A supported Kubernetes minor and the etcd that goes with it."""
+    """A supported Kubernetes minor and what goes with it; versions.yml explains each."""
 
     kubernetes: Version
     floor: Version
     etcd: Version
     etcd_floor: Version
+    containerd: Version
+    containerd_tested: Version
+    containerd_floor: Version
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,8 @@ class VersionTable:
 
     minors: dict[str, Minor]
     default: str
+    runc: Version
+    cni: Version
     flannel: Version
     coredns: Version
     pause: Version
@@ -93,5 +98,5 @@ def version_table() -> VersionTable:
         series: Minor(**{key: Version.parse(str(value)) for key, value in row.items()})
         for series, row in raw["minors"].items()
     }
-    beside = {name: Version.parse(raw[name]) for name in ("flannel", "coredns", "pause", "agnhost")}
+    beside = {name: Version.parse(text) for name, text in raw.items() if name not in {"minors", "default"}}
     return VersionTable(minors=minors, default=raw["default"], **beside)

@@ -12,16 +12,20 @@ from pathlib import Path
 
 from cpkit.binaries.cache import (
     AGNHOST,
+    CNI,
     CONFORMANCE,
+    CONTAINERD,
     COREDNS,
     ETCD,
     FLANNEL,
     KUBERNETES,
     PAUSE,
+    RUNC,
     Origin,
     Progress,
     Silent,
     Target,
+    host_arch,
     link,
     sha256_of,
 )
@@ -42,9 +46,13 @@ MODULES = {
     KUBERNETES: "k8s.io/kubernetes",
     CONFORMANCE: "k8s.io/kubernetes",
     ETCD: ETCD_MODULES["etcd"],
+    CONTAINERD: "github.com/containerd/containerd/v2",
+    RUNC: "github.com/opencontainers/runc",
+    CNI: "github.com/containernetworking/plugins",
     FLANNEL: "github.com/flannel-io/flannel",
     COREDNS: "github.com/coredns/coredns",
 }
+CNI_FOLDERS = {"bandwidth": "meta", "portmap": "meta", "host-local": "ipam"}  # of the others: main
 # Debug information would be stripped anyway.
 BUILD_FLAGS = ("-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false")
 
@@ -117,11 +125,12 @@ class Compiler:
     directory: Path
     log: Path
     progress: Progress = field(default_factory=Silent)
+    cgo: bool = False
 
     def run(self, *args: str) -> str:
         """Run a Go command; log its output, show each line while it runs, and return it all."""
         env = os.environ | {
-            "CGO_ENABLED": "0",
+            "CGO_ENABLED": str(int(self.cgo)),
             "GOOS": "linux",
             "GOARCH": self.arch,
             "GOAMD64": "v1",
@@ -227,6 +236,37 @@ def _compile_etcd(compiler: Compiler, target: Target, staging: Path, _source: Pa
         compiler.run("build", "-v", *BUILD_FLAGS, "-ldflags", ldflags, "-o", str(staging / name), module)
 
 
+def _compile_containerd(compiler: Compiler, target: Target, staging: Path, _source: Path) -> None:
+    module = MODULES[CONTAINERD]
+    ldflags = f"-s -w -X {module}/version.Version=v{target.version}"
+    _compile_programs(compiler, target, staging, ldflags, [f"{module}/cmd/{name}" for name in CONTAINERD.binaries])
+
+
+def _compile_runc(compiler: Compiler, target: Target, staging: Path, _source: Path) -> None:
+    """Build a static runc. Parts of it are C, and without libseccomp no Pod with a seccomp profile would start."""
+    if target.arch != host_arch():
+        raise CpkitError(f"runc is built only on a machine that is {target.arch} itself", hint=SOURCE_HINT)
+    tools = all(map(shutil.which, ("gcc", "pkg-config")))
+    if not tools or subprocess.run(["pkg-config", "--exists", "libseccomp"], check=False).returncode:
+        hint = f"On Debian or Ubuntu: apt-get install gcc libc6-dev libseccomp-dev pkg-config. {SOURCE_HINT}"
+        raise CpkitError("runc is built with gcc, pkg-config and libseccomp, and one of them is missing", hint=hint)
+    words = ["-tags=seccomp,netgo,osusergo,urfave_cli_no_docs", MODULES[RUNC]]
+    _compile_programs(replace(compiler, cgo=True), target, staging, "-s -w -extldflags -static", words)
+
+
+def _compile_cni(compiler: Compiler, target: Target, staging: Path, _source: Path) -> None:
+    module = MODULES[CNI]
+    ldflags = f"-s -w -X {module}/pkg/utils/buildversion.BuildVersion=v{target.version}"
+    packages = [f"{module}/plugins/{CNI_FOLDERS.get(name, 'main')}/{name}" for name in CNI.binaries]
+    _compile_programs(compiler, target, staging, ldflags, packages)
+
+
+def _compile_programs(compiler: Compiler, target: Target, staging: Path, ldflags: str, words: list[str]) -> None:
+    """Build programs of a product's module as they are; each is named as its package."""
+    compiler.run("mod", "edit", f"-require={MODULES[target.product]}@v{target.version}")
+    compiler.run("build", "-v", *BUILD_FLAGS, "-ldflags", ldflags, "-o", f"{staging}/", *words)
+
+
 def _compile_flannel(compiler: Compiler, target: Target, staging: Path, source: Path) -> None:
     """Build flannel without two of its backends: one needs C, the other a module that not every proxy has."""
     main, module = (source / "main.go").read_text(), MODULES[FLANNEL]
@@ -285,6 +325,9 @@ def _compile_conformance(compiler: Compiler, target: Target, staging: Path, sour
 COMPILE = {
     KUBERNETES: _compile_kubernetes,
     ETCD: _compile_etcd,
+    CONTAINERD: _compile_containerd,
+    RUNC: _compile_runc,
+    CNI: _compile_cni,
     FLANNEL: _compile_flannel,
     COREDNS: _compile_coredns,
     PAUSE: _compile_pause,

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -32,6 +33,10 @@ class Product:
 
 KUBERNETES = Product("kubernetes", "Kubernetes", {name: (name,) for name in KUBERNETES_BINARIES})
 ETCD = Product("etcd", "etcd", {"etcd": ETCD_BINARIES})
+CONTAINERD = Product("containerd", "containerd", {"containerd": ("containerd", "containerd-shim-runc-v2", "ctr")})
+RUNC = Product("runc", "runc", {"runc": ("runc",)})
+# Those that cpkit's own Pod network needs, and those that the usual other ones expect on a node.
+CNI = Product("cni", "CNI plugins", {"cni": ("bandwidth", "bridge", "host-local", "loopback", "portmap", "ptp")})
 FLANNEL = Product("flannel", "flannel", {"flannel": ("flanneld",)})
 # Container images, as archives that `ctr images import` reads.
 COREDNS = Product("coredns", "CoreDNS", {"coredns": ("coredns.tar",)})
@@ -43,7 +48,7 @@ CONFORMANCE = Product(
     "the conformance suite",
     {"suite": ("e2e.test", "ginkgo"), "images": ("agnhost", "nonewprivs", "sample-apiserver")},
 )
-PRODUCTS = (KUBERNETES, ETCD, FLANNEL, COREDNS, PAUSE, AGNHOST, CONFORMANCE)
+PRODUCTS = (KUBERNETES, ETCD, CONTAINERD, RUNC, CNI, FLANNEL, COREDNS, PAUSE, AGNHOST, CONFORMANCE)
 
 
 @dataclass(frozen=True)
@@ -55,18 +60,45 @@ class Target:
     arch: str
 
     @property
+    def folder(self) -> str:
+        return f"{self.product.name}/v{self.version}"
+
+    @property
     def key(self) -> str:
-        return f"{self.product.name}-v{self.version}-linux-{self.arch}"
+        return f"{self.folder.replace('/', '-')}-linux-{self.arch}"
 
     @property
     def release_dir(self) -> str:
         """The directory of its binaries on a mirror or in a bundle."""
         if self.product is KUBERNETES:
             return f"release/v{self.version}/bin/linux/{self.arch}"
-        return f"{self.product.name}/v{self.version}/linux/{self.arch}"
+        return f"{self.folder}/linux/{self.arch}"
 
     def __str__(self) -> str:
         return f"{self.product.title} {self.version} (linux/{self.arch})"
+
+
+OWN_IMAGES = "images"
+_IN_FILES, _IN_IMAGES = str.maketrans("/:", "+="), str.maketrans("+=", "/:")  # no image has + or = in its name
+
+
+@dataclass(frozen=True)
+class OwnImage(Target):
+    """An image that a user has named. Its product's title is that name, and says all there is of a version."""
+
+    @property
+    def folder(self) -> str:
+        return f"{OWN_IMAGES}/{self.product.title.translate(_IN_FILES)}"
+
+    def __str__(self) -> str:
+        return f"{self.product.title} (linux/{self.arch})"
+
+
+@cache
+def own_image(name: str, arch: str) -> OwnImage:
+    """The target of an image, given its whole name."""
+    product = Product("image", name, {OWN_IMAGES: (f"{name.translate(_IN_FILES)}.tar",)})
+    return OwnImage(product, Version(0, 0, 0), arch)
 
 
 @dataclass(frozen=True)
@@ -81,10 +113,13 @@ class Binary:
     size: int
 
 
+ARCHITECTURES = {"x86_64": "amd64", "amd64": "amd64", "aarch64": "arm64", "arm64": "arm64"}  # uname's, and Go's
+
+
 def host_arch() -> str:
     """This machine's architecture, as Go names it."""
     machine = platform.machine().lower()
-    arch = {"x86_64": "amd64", "amd64": "amd64", "aarch64": "arm64", "arm64": "arm64"}.get(machine)
+    arch = ARCHITECTURES.get(machine)
     if arch is None:
         raise UsageError(f"no binaries for architecture {machine!r}", hint="Supported: amd64, arm64.")
     return arch
@@ -158,7 +193,7 @@ class Cache:
         return cls(cache_dir() / "artifacts")
 
     def directory(self, target: Target) -> Path:
-        return self.root / target.product.name / f"v{target.version}" / f"linux-{target.arch}"
+        return self.root / target.folder / f"linux-{target.arch}"
 
     def workspace(self, target: Target) -> Path:
         """Partial downloads and build logs, kept until a fetch succeeds. Use it under the lock."""
@@ -216,6 +251,10 @@ class Cache:
             Target(product, Version.parse(path.parent.name), path.name.removeprefix("linux-"))
             for product in PRODUCTS
             for path in (self.root / product.name).glob("v[0-9]*.[0-9]*.[0-9]*/linux-*")
+        ]
+        found += [
+            own_image(path.parent.name.translate(_IN_IMAGES), path.name.removeprefix("linux-"))
+            for path in sorted((self.root / OWN_IMAGES).glob("*/linux-*"))
         ]
         return tuple(sorted(found, key=lambda target: (target.product.name, target.version, target.arch)))
 

@@ -7,41 +7,48 @@ import ssl
 import tarfile
 import tempfile
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass, field
+from json import JSONDecodeError
 from pathlib import Path
 
 import httpx
 
 from cpkit.binaries.build import build
 from cpkit.binaries.cache import (
+    CNI,
     CONFORMANCE,
+    CONTAINERD,
     COREDNS,
     ETCD,
     FLANNEL,
     KUBERNETES,
     PAUSE,
+    RUNC,
     Binary,
     Cache,
     Entry,
     Files,
     Origin,
+    OwnImage,
     Progress,
     Silent,
     Target,
     host_arch,
     link,
+    own_image,
     sha256_of,
 )
-from cpkit.binaries.images import INDEXES, MANIFESTS, Image, image_of, pull
+from cpkit.binaries.images import INDEXES, MANIFESTS, Image, image_of, pull, server_of
 from cpkit.errors import CpkitError, UsageError
 from cpkit.versions import Version, version_table
 
 KUBERNETES_SITE = "https://dl.k8s.io"
-ETCD_SITE = "https://github.com/etcd-io/etcd/releases/download"
+GITHUB = "https://github.com"
 TIMEOUT = httpx.Timeout(20.0, connect=3.0)
 ATTEMPTS = 3
+LONGEST_TEXT = 4 << 20  # bytes of a list of checksums or a manifest, as registries have it
 TAR_SUFFIXES = {".tar": "w", ".tar.gz": "w:gz", ".tgz": "w:gz", ".tar.xz": "w:xz"}
 SOURCE_HINT = "Name a mirror or an exported bundle with --source."
 
@@ -54,8 +61,52 @@ class Tampered(CpkitError):
     """A file does not match its published checksum; no other source is tried."""
 
 
+@dataclass(frozen=True)
+class Registries:
+    """What registries need that are not open to all, each by its host."""
+
+    cas: Mapping[str, str] = field(default_factory=dict)
+    logins: Mapping[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
+
+
+OPEN = Registries()
+
+
+@dataclass(frozen=True)
+class Release:
+    """Where a project on GitHub publishes its binaries; the names may have {version} and {arch} in them."""
+
+    project: str
+    file: str  # an archive, or the one program itself
+    sums: str
+    folder: str = ""  # of the programs in the archive
+
+
+_ETCD = "etcd-v{version}-linux-{arch}"
+_CONTAINERD = "containerd-static-{version}-linux-{arch}.tar.gz"  # the other one needs a newer glibc than RHEL 9 has
+_CNI = "cni-plugins-linux-{arch}-v{version}.tgz"
+RELEASES = {
+    ETCD: Release("etcd-io/etcd", f"{_ETCD}.tar.gz", "SHA256SUMS", _ETCD),
+    CONTAINERD: Release("containerd/containerd", _CONTAINERD, f"{_CONTAINERD}.sha256sum", "bin"),
+    RUNC: Release("opencontainers/runc", "runc.{arch}", "runc.sha256sum"),
+    CNI: Release("containernetworking/plugins", _CNI, f"{_CNI}.sha256", "."),
+}
+
+
+def runtime_targets(kubernetes: Version, arch: str = "") -> tuple[Target, ...]:
+    """The container runtime that goes with a version of Kubernetes."""
+    arch, table = arch or host_arch(), version_table()
+    containerd = table.minor(kubernetes).containerd
+    return Target(CONTAINERD, containerd, arch), Target(RUNC, table.runc, arch), Target(CNI, table.cni, arch)
+
+
+def image_targets(names: Iterable[str], arch: str = "") -> tuple[Target, ...]:
+    """The images that a user has named."""
+    return tuple(own_image(str(Image.parse(name)), arch or host_arch()) for name in names)
+
+
 def cluster_targets(kubernetes: Version, etcd: Version, arch: str = "") -> tuple[Target, ...]:
-    """Everything that the nodes of a cluster need."""
+    """What the nodes of a cluster need beside a runtime. A restore needs no more, so older bundles do for it."""
     arch, table = arch or host_arch(), version_table()
     return (
         Target(KUBERNETES, kubernetes, arch),
@@ -70,23 +121,26 @@ def ensure(
     kubernetes: Version, etcd: Version, *, source: str = "auto", progress: Progress | None = None
 ) -> dict[str, Binary]:
     """Return the verified binaries of a cluster by name; fetch or build those that the cache lacks."""
-    entries = [fetch(target, source=source, progress=progress) for target in cluster_targets(kubernetes, etcd)]
-    return {binary.name: binary for entry in entries for binary in entry.binaries}
+    return by_name(fetch(target, source=source, progress=progress) for target in cluster_targets(kubernetes, etcd))
 
 
 def cached(kubernetes: Version, etcd: Version) -> dict[str, Binary] | None:
     """Return the same binaries if the cache has all of them."""
-    binaries: dict[str, Binary] = {}
-    for target in cluster_targets(kubernetes, etcd):
-        entry = Cache.default().lookup(target)
-        if entry is None:
-            return None
-        binaries |= {binary.name: binary for binary in entry.binaries}
-    return binaries
+    entries = [Cache.default().lookup(target) for target in cluster_targets(kubernetes, etcd)]
+    return by_name(filter(None, entries)) if all(entries) else None
+
+
+def by_name(entries: Iterable[Entry]) -> dict[str, Binary]:
+    return {binary.name: binary for entry in entries for binary in entry.binaries}
 
 
 def fetch(
-    target: Target, *, source: str = "auto", progress: Progress | None = None, cache: Cache | None = None
+    target: Target,
+    *,
+    source: str = "auto",
+    progress: Progress | None = None,
+    cache: Cache | None = None,
+    registries: Registries = OPEN,
 ) -> Entry:
     """Return a target from the cache; fetch it first if need be. Safe beside other processes."""
     cache, progress = cache or Cache.default(), progress or Silent()
@@ -97,7 +151,12 @@ def fetch(
             if entry := cache.lookup(target):
                 return entry
             workspace = cache.workspace(target)
-            origin = _fill(workspace, target, source, cache.root / "tools", progress)
+            if source != "auto":
+                origin = from_mirror(source, target, workspace, progress)
+            elif isinstance(target, OwnImage):
+                origin = from_registry(target, workspace, progress, registries)
+            else:
+                origin = _download_or_build(workspace, target, cache.root / "tools", progress)
             entry = cache.admit(target, workspace / "staging", origin)
             shutil.rmtree(workspace)
             return entry
@@ -108,10 +167,8 @@ def fetch(
         ) from error
 
 
-def _fill(workspace: Path, target: Target, source: str, tools: Path, progress: Progress) -> Origin:
+def _download_or_build(workspace: Path, target: Target, tools: Path, progress: Progress) -> Origin:
     """Put the target's binaries into workspace/staging."""
-    if source != "auto":
-        return from_mirror(source, target, workspace, progress)
     if target.product is CONFORMANCE:  # it is published as archives of a gigabyte
         return build(target, _empty(workspace / "staging"), workspace, tools, progress)
     try:
@@ -158,31 +215,48 @@ def from_mirror(source: str, target: Target, workspace: Path, progress: Progress
     return Origin("mirror", str(path))
 
 
+def from_registry(target: Target, workspace: Path, progress: Progress, registries: Registries = OPEN) -> Origin:
+    image = image_of(target)
+    assert image is not None  # noqa: S101 - only images are pulled
+    with open_registry(image, workspace, progress, registries) as registry:
+        pull(registry, image, target, _empty(workspace / "staging"))
+    return Origin("release", image.registry)
+
+
 def from_release_site(target: Target, workspace: Path, progress: Progress) -> Origin:
     """Download binaries from where their projects publish them."""
+    if image_of(target):
+        return from_registry(target, workspace, progress)
     staging = _empty(workspace / "staging")
-    if image := image_of(target):
-        with open_registry(image, workspace, progress) as registry:
-            pull(registry, image, target, staging)
-        return Origin("release", image.registry)
     if target.product is KUBERNETES:
         with open_website(KUBERNETES_SITE, workspace, progress) as site:
             copy_binaries(site, target, staging)
         return Origin("release", KUBERNETES_SITE)
-    stem = f"etcd-v{target.version}-linux-{target.arch}"
-    with open_website(f"{ETCD_SITE}/v{target.version}", workspace, progress) as site:
-        listed = re.search(rf"^([0-9a-f]{{64}}) [ *]{re.escape(stem)}\.tar\.gz$", site.read("SHA256SUMS"), re.MULTILINE)
+    published = astuple(RELEASES[target.product])
+    project, file, sums, folder = (text.format(version=target.version, arch=target.arch) for text in published)
+    url, download = f"{GITHUB}/{project}/releases/download", workspace / "download"
+    with open_website(f"{url}/v{target.version}", workspace, progress) as site:
+        listed = re.search(rf"^([0-9a-f]{{64}}) [ *]{re.escape(file)}$", site.read(sums), re.MULTILINE)
         if listed is None:
-            raise CpkitError(f"SHA256SUMS does not list {stem}.tar.gz", hint="Check the version and the architecture.")
-        site.copy(f"{stem}.tar.gz", staging / "archive.tar.gz", listed[1])
-    extract(staging / "archive.tar.gz", staging)
+            raise CpkitError(f"{sums} does not list {file}", hint="Check the version and the architecture.")
+        site.copy(file, download, listed[1])
+    if folder:
+        extract(download, _empty(workspace / "unpacked"))
     for name in target.product.binaries:
-        if not (staging / stem / name).is_file():
-            raise NotThere(f"{stem}.tar.gz does not contain {name}", hint=SOURCE_HINT)
-        (staging / stem / name).rename(staging / name)
-    (staging / "archive.tar.gz").unlink()
-    shutil.rmtree(staging / stem)
-    return Origin("release", ETCD_SITE)
+        program = workspace / "unpacked" / folder / name if folder else download
+        if not program.is_file():
+            raise NotThere(f"{file} does not contain {name}", hint=SOURCE_HINT)
+        program.rename(staging / name)
+    return Origin("release", url)
+
+
+def newest_patch(kubernetes: Version, source: str) -> Version | None:
+    """Ask the release site, or a mirror of it, for the newest patch of a minor; None where nobody says."""
+    url = KUBERNETES_SITE if source == "auto" else source
+    if url.startswith(("http://", "https://")):
+        with suppress(CpkitError), open_website(url, Path(), Silent()) as site:
+            return Version.parse(site.read(f"release/stable-{kubernetes.series}.txt").strip())
+    return None
 
 
 def copy_binaries(files: Files, target: Target, staging: Path) -> None:
@@ -238,7 +312,8 @@ class Directory:
     def _existing(self, path: str) -> Path:
         if not (self.root / path).is_file():
             held = [f"{each.parent.name} {each.name}" for each in sorted(self.root.glob("*/v*"))]
-            raise NotThere(f"{self.name} does not contain {path}", hint=f"It contains: {', '.join(held) or 'nothing'}.")
+            hint = f"It contains: {', '.join(held) or 'nothing'}. A new bundle: cpkit artifacts export --help"
+            raise NotThere(f"{self.name} does not contain {path}", hint=hint)
         return self.root / path
 
 
@@ -277,8 +352,15 @@ class Website:
     progress: Progress
 
     def read(self, path: str) -> str:
-        with _http_errors(f"{self.url}/{path}"):
-            return self.client.get(f"{self.url}/{path}").raise_for_status().text
+        url, text = f"{self.url}/{path}", bytearray()
+        with _http_errors(url), self.client.stream("GET", url) as response:
+            for chunk in response.raise_for_status().iter_bytes():
+                text += chunk
+                if len(text) > LONGEST_TEXT:
+                    raise CpkitError(
+                        f"{without_password(url)} is longer than {LONGEST_TEXT >> 20} MiB", hint=SOURCE_HINT
+                    )
+        return text.decode(errors="replace")
 
     def copy(self, path: str, target: Path, sha256: str) -> None:
         url = f"{self.url}/{path}"
@@ -312,22 +394,30 @@ class Website:
 
 
 @contextmanager
-def open_website(url: str, workspace: Path, progress: Progress) -> Iterator[Website]:
-    with httpx.Client(timeout=TIMEOUT, follow_redirects=True, verify=ssl.create_default_context()) as client:
+def open_website(url: str, workspace: Path, progress: Progress, ca: str = "") -> Iterator[Website]:
+    context = ssl.create_default_context()
+    if ca:
+        context.load_verify_locations(cadata=ca)
+    with httpx.Client(timeout=TIMEOUT, follow_redirects=True, verify=context) as client:
         yield Website(url.rstrip("/"), client, workspace, progress)
 
 
 @contextmanager
-def open_registry(image: Image, workspace: Path, progress: Progress) -> Iterator[Website]:
-    """Open an image's repository, with the token that some registries give to everybody."""
-    with open_website(f"https://{image.registry}/v2/{image.repository}", workspace, progress) as site:
+def open_registry(image: Image, workspace: Path, progress: Progress, registries: Registries) -> Iterator[Website]:
+    """Open an image's repository: with its login, or the token that it gives for that or to everybody."""
+    url, login = f"https://{server_of(image.registry)}/v2/{image.repository}", registries.logins.get(image.registry)
+    with open_website(url, workspace, progress, registries.cas.get(image.registry, "")) as site:
         site.client.headers["Accept"] = ", ".join((*INDEXES, *MANIFESTS))
+        auth = httpx.BasicAuth(login["username"], login["password"]) if login else None
         with _http_errors(site.url):
-            refused = site.client.get(f"{site.url}/manifests/{image.tag}").headers.get("WWW-Authenticate", "")
-            if challenge := dict(re.findall(r'(\w+)="([^"]*)"', refused)):
+            refused = site.client.head(f"{site.url}/manifests/{image.tag}").headers.get("WWW-Authenticate", "")
+            challenge = dict(re.findall(r'(\w+)="([^"]*)"', refused))
+            if refused.lower().startswith("bearer") and challenge.get("realm", "").startswith("https://"):
                 wanted = {"service": challenge.get("service", ""), "scope": f"repository:{image.repository}:pull"}
-                token = site.client.get(challenge["realm"], params=wanted).raise_for_status().json()["token"]
-                site.client.headers["Authorization"] = f"Bearer {token}"
+                given = site.client.get(challenge["realm"], params=wanted, auth=auth).raise_for_status().json()
+                site.client.headers["Authorization"] = f"Bearer {given.get('token') or given.get('access_token')}"
+            elif auth:
+                site.client.auth = auth
         yield site
 
 
@@ -340,10 +430,12 @@ def _http_errors(url: str) -> Iterator[None]:
         code = error.response.status_code
         kind = NotThere if code in (httpx.codes.NOT_FOUND, httpx.codes.GONE) else CpkitError
         hint = f"Check the version and the architecture. {SOURCE_HINT}"
+        if code == httpx.codes.UNAUTHORIZED:
+            hint = "Check its name and the login; that of a registry is in containerd_registry_logins."
         raise kind(f"{shown}: {code} {error.response.reason_phrase}", hint=hint) from error
     except httpx.ConnectError as error:
         raise CpkitError(f"cannot reach {httpx.URL(url).host} ({error})", hint=SOURCE_HINT) from error
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
+    except (httpx.HTTPError, httpx.InvalidURL, JSONDecodeError) as error:
         raise CpkitError(
             f"{shown}: {error or type(error).__name__}",
             hint="Run the same command again to resume the download, or name another --source.",

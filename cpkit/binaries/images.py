@@ -3,6 +3,7 @@
 import hashlib
 import io
 import json
+import re
 import shutil
 import tarfile
 from collections.abc import Mapping
@@ -10,13 +11,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, PAUSE, Files, Target
+from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, PAUSE, Files, OwnImage, Target
 from cpkit.errors import CpkitError
 
 OCI = "application/vnd.oci.image"
 DOCKER = "application/vnd.docker.distribution.manifest"
 INDEXES = (f"{OCI}.index.v1+json", f"{DOCKER}.list.v2+json")
 MANIFESTS = (f"{OCI}.manifest.v1+json", f"{DOCKER}.v2+json")
+DIGEST = r"sha256:[0-9a-f]{64}"
+_NAME = re.compile(
+    r"(?:(?P<registry>localhost|[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+|[A-Za-z0-9.-]+:[0-9]+)/)?"
+    r"(?P<repository>[a-z0-9][a-z0-9._-]*(?:/[a-z0-9][a-z0-9._-]*)*)"
+    rf"(?::(?P<tag>[A-Za-z0-9_][A-Za-z0-9_.-]*))?(?:@(?P<digest>{DIGEST}))?"
+)
+LONGEST_NAME = 200  # characters; it becomes a part of the names of files
+HUB = "docker.io"
+OTHER_ARCH = "Build it for that architecture, too, or name another image."
 
 
 @dataclass(frozen=True)
@@ -25,14 +35,31 @@ class Image:
 
     registry: str
     repository: str
-    tag: str
+    tag: str  # or a digest
+
+    @classmethod
+    def parse(cls, text: str) -> "Image":
+        """Complete a name as the kubelet does; ValueError if it is none."""
+        found = _NAME.fullmatch(text) if len(text) <= LONGEST_NAME else None
+        if found is None:
+            raise ValueError(f"{text[:LONGEST_NAME]!r} is not the name of an image, as registry.example.org/app:1.2")
+        registry, repository = found["registry"] or HUB, found["repository"]
+        official = "library/" if registry == HUB and "/" not in repository else ""
+        return cls(registry, f"{official}{repository}", found["digest"] or found["tag"] or "latest")
 
     def __str__(self) -> str:
-        return f"{self.registry}/{self.repository}:{self.tag}"
+        return f"{self.registry}/{self.repository}{'@' if ':' in self.tag else ':'}{self.tag}"
+
+
+def server_of(registry: str) -> str:
+    """The host that answers for a registry."""
+    return f"registry-1.{HUB}" if registry == HUB else registry
 
 
 def image_of(target: Target) -> Image | None:
     """The image that a target is, or is a part of; None for what is not published as one."""
+    if isinstance(target, OwnImage):
+        return Image.parse(target.product.title)
     version = target.version
     return {
         COREDNS: Image("registry.k8s.io", "coredns/coredns", f"v{version}"),
@@ -80,7 +107,7 @@ def write_image(program: Path, image: Image, arch: str, archive: Path) -> None:
 
 def write_archive(image: Image, manifest: bytes, blobs: Mapping[str, bytes | Path], archive: Path) -> None:
     """Write an OCI archive, which names its image as `ctr images import` expects it."""
-    named = _descriptor(manifest, json.loads(manifest)["mediaType"]) | {
+    named = _descriptor(manifest, json.loads(manifest).get("mediaType", MANIFESTS[0])) | {
         "annotations": {"io.containerd.image.name": str(image), "org.opencontainers.image.ref.name": image.tag}
     }
     files: dict[str, bytes | Path] = {
@@ -107,32 +134,46 @@ def _descriptor(content: bytes, kind: str) -> dict[str, Any]:
 
 def pull(registry: Files, image: Image, target: Target, staging: Path) -> None:
     """Pull an image, and keep its archive or the one program of it that is wanted."""
-    manifest = registry.read(f"manifests/{image.tag}").encode()
-    if json.loads(manifest)["mediaType"] in INDEXES:
-        manifest = _for_platform(registry, json.loads(manifest), target.arch, image)
-    body = json.loads(manifest)
-    blobs: dict[str, bytes | Path] = {}
-    for blob in (body["config"], *body["layers"]):
-        digest = blob["digest"].removeprefix("sha256:")
-        registry.copy(f"blobs/{blob['digest']}", staging / digest, digest)
-        blobs[digest] = staging / digest
+    try:
+        manifest = _read_manifest(registry, image, image.tag)
+        if index := json.loads(manifest).get("manifests"):
+            manifest = _read_manifest(registry, image, _for_platform(index, target.arch, image))
+        body = json.loads(manifest)
+        config, *layers = (_copy_blob(registry, blob["digest"], staging) for blob in (body["config"], *body["layers"]))
+        arch = json.loads(config.read_bytes())["architecture"]
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise CpkitError(f"{image} is no container image: {error!r}", hint="Check its name.") from error
+    if arch != target.arch:
+        raise CpkitError(f"{image} is for {arch}, and the nodes are {target.arch}", hint=OTHER_ARCH)
     (name,) = target.product.binaries
     if name.endswith(".tar"):
-        write_archive(image, manifest, blobs, staging / name)
+        write_archive(image, manifest, {blob.name: blob for blob in (config, *layers)}, staging / name)
     else:
-        _extract([staging / layer["digest"].removeprefix("sha256:") for layer in body["layers"]], name, staging, image)
-    for digest in blobs:
-        (staging / digest).unlink()
+        _extract(layers, name, staging, image)
+    for blob in {config, *layers}:
+        blob.unlink()
 
 
-def _for_platform(registry: Files, index: Mapping[str, Any], arch: str, image: Image) -> bytes:
-    for each in index["manifests"]:
+def _read_manifest(registry: Files, image: Image, tag: str) -> bytes:
+    manifest = registry.read(f"manifests/{tag}").encode()
+    if ":" in tag and f"sha256:{hashlib.sha256(manifest).hexdigest()}" != tag:
+        raise CpkitError(f"the manifest of {image} has the wrong checksum", hint="Run the same command again.")
+    return manifest
+
+
+def _copy_blob(registry: Files, digest: str, staging: Path) -> Path:
+    if not re.fullmatch(DIGEST, digest):  # it names a file here
+        raise ValueError(f"{digest[:80]} is no SHA-256")
+    path = staging / digest.removeprefix("sha256:")
+    registry.copy(f"blobs/{digest}", path, path.name)
+    return path
+
+
+def _for_platform(index: list[dict[str, Any]], arch: str, image: Image) -> str:
+    for each in index:
         if each.get("platform", {}).get("architecture") == arch and each["platform"].get("os") == "linux":
-            manifest = registry.read(f"manifests/{each['digest']}").encode()
-            if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != each["digest"]:
-                raise CpkitError(f"the manifest of {image} has the wrong checksum", hint="Run the same command again.")
-            return manifest
-    raise CpkitError(f"{image} is not published for linux/{arch}")
+            return str(each["digest"])
+    raise CpkitError(f"{image} is not published for linux/{arch}", hint=OTHER_ARCH)
 
 
 def _extract(layers: list[Path], name: str, staging: Path, image: Image) -> None:

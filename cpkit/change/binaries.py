@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Iterator, Mapping
 
 from cpkit.binaries.cache import Binary
-from cpkit.binaries.fetch import ensure
+from cpkit.binaries.fetch import Registries, by_name, cluster_targets, fetch, image_targets, runtime_targets
 from cpkit.change.components import Target
 from cpkit.change.refusals import Refusal
 from cpkit.inventory.spec import Cluster
@@ -52,7 +52,13 @@ def _error_line(text: str) -> str:
     return next((line for line in lines if line.startswith(words)), lines[-1] if lines else "no reason given")
 
 
-def fetch_binaries(cluster: Cluster, listener: Listener) -> dict[str, Binary]:
-    """Have the inventory's versions in the cache."""
+def fetch_binaries(cluster: Cluster, listener: Listener, target: Target | None = None) -> dict[str, Binary]:
+    """Have in the cache what the nodes need for the inventory's versions, or for those of a target."""
     spec = cluster.spec
-    return ensure(spec.kubernetes, spec.etcd, source=spec.artifacts_source, progress=listener)
+    versions = target or Target(spec.kubernetes, spec.etcd)
+    wanted = [*cluster_targets(versions.kubernetes, versions.etcd), *image_targets(spec.containerd_images)]
+    wanted += runtime_targets(versions.kubernetes) if spec.own_runtime else ()
+    registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
+    return by_name(
+        fetch(each, source=spec.artifacts_source, progress=listener, registries=registries) for each in wanted
+    )

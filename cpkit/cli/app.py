@@ -38,7 +38,7 @@ COMMANDS = {
     "operator": ("operator", "Run cpkit inside the cluster, as its custom resources ask."),
     "runs": ("runs", "Show what earlier runs did and how they ended."),
     "unlock": ("runs", "Release the lock of a dead run."),
-    "artifacts": ("lab", "Fetch, verify and export Kubernetes and etcd binaries."),
+    "artifacts": ("artifacts", "Fetch, verify and export the binaries and images of nodes."),
     "lab": ("lab", "Labs of containers that behave like machines."),
 }
 

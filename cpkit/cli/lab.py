@@ -5,18 +5,16 @@ import os
 import shlex
 import sys
 import time
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from cpkit.cli.options import OutputOption, echo, examples, new_app, run_view
-from cpkit.errors import CpkitError, Exit, UsageError
+from cpkit.errors import CpkitError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from cpkit.binaries.cache import Entry, Target
     from cpkit.lab.containers import Lab
     from cpkit.lab.layout import Layout, Machine
     from cpkit.output.progress import JsonView, TextView
@@ -283,143 +281,3 @@ def _lab_json(lab: "Lab") -> dict[str, Any]:
             for each in lab.layout.machines
         ],
     }
-
-
-artifacts_app = new_app("Fetch, verify and export the binaries of Kubernetes and etcd.")
-
-
-Arch = Literal["amd64", "arm64"]
-Only = Literal["kubernetes", "etcd"]
-VersionsOption = Annotated[
-    list[str], typer.Option("--version", help="Kubernetes version, as 1.36.3 or 1.36; may be repeated.")
-]
-EtcdVersionOption = Annotated[
-    str, typer.Option("--etcd-version", help="etcd version.  [default: the one for the Kubernetes minor]")
-]
-SourceOption = Annotated[
-    str,
-    typer.Option("--source", help="auto, or the URL, directory or tar of a mirror or an exported bundle."),
-]
-ArchOption = Annotated[
-    Arch | None, typer.Option("--arch", help="Architecture of the nodes.  [default: this machine's]")
-]
-OnlyOption = Annotated[Only | None, typer.Option("--only", help="Only Kubernetes, or only etcd.")]
-
-
-@artifacts_app.command(
-    epilog=examples("cpkit artifacts fetch --version 1.36.3", "cpkit artifacts fetch --source /mnt/usb/cpkit.tar")
-)
-def fetch(
-    version: VersionsOption = [],  # noqa: B006 - typer copies it
-    etcd_version: EtcdVersionOption = "",
-    source: SourceOption = "auto",
-    arch: ArchOption = None,
-    only: OnlyOption = None,
-) -> None:
-    """Download binaries into the cache and verify their checksums.
-
-    They come from the release site, or are built from Go modules where it is unreachable. Downloads resume.
-    """
-    for entry in _fetch(version, etcd_version, source, arch, only):
-        echo(f"{entry.target}: {len(entry.binaries)} binaries, {_size(entry.size)}, in {entry.directory}")
-
-
-@artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
-def list_(output: OutputOption = "table") -> None:
-    """List the cached binaries and where they came from."""
-    from cpkit.binaries.cache import Cache
-
-    cache = Cache.default()
-    entries = [entry for target in cache.targets() if (entry := cache.read(target))]
-    if output == "json":
-        echo(json.dumps([_entry_json(entry) for entry in entries], indent=2))
-    elif not entries:
-        echo("The cache is empty. Fill it with `cpkit artifacts fetch`.")
-    for entry in entries if output == "table" else ():
-        origin = f"built with {entry.origin.build['go']}" if entry.origin.build else f"from {entry.origin.place}"
-        echo(str(entry.target), bold=True, nl=False)
-        echo(f"  {_size(entry.size)}, {origin}, {entry.fetched.astimezone():%Y-%m-%d %H:%M}")
-        for binary in entry.binaries:
-            echo(f"  {binary.path}")
-
-
-@artifacts_app.command(epilog=examples("cpkit artifacts verify", "cpkit artifacts verify --drop"))
-def verify(
-    output: OutputOption = "table",
-    drop: Annotated[bool, typer.Option("--drop", help="Remove damaged binaries from the cache.")] = False,
-) -> None:
-    """Verify the checksums of all cached binaries; exit code 3 if one is damaged."""
-    from cpkit.binaries.cache import Cache
-
-    cache = Cache.default()
-    found = {target: cache.verify(target) for target in cache.targets()}
-    if output == "json":
-        echo(json.dumps([_target_json(target) | {"problems": each} for target, each in found.items()], indent=2))
-    else:
-        for target, problems in found.items():
-            echo(f"{target}: {'; '.join(problems) or 'OK'}")
-    damaged = [target for target, problems in found.items() if problems]
-    for target in damaged if drop else ():
-        cache.drop(target)
-        echo(f"{target}: removed; fetch it again with `cpkit artifacts fetch`", err=True)
-    if damaged:
-        if not drop:
-            echo("Remove damaged binaries with --drop, then fetch them again.", err=True)
-        raise typer.Exit(Exit.REFUSED)
-
-
-@artifacts_app.command(epilog=examples("cpkit artifacts export --version 1.36.3 --version 1.37.2 cpkit-bundle.tar.xz"))
-def export(
-    destination: Annotated[Path, typer.Argument(metavar="FILE_OR_DIR", help="A directory, .tar, .tar.gz or .tar.xz.")],
-    version: VersionsOption = [],  # noqa: B006 - typer copies it
-    etcd_version: EtcdVersionOption = "",
-    source: SourceOption = "auto",
-    arch: ArchOption = None,
-    only: OnlyOption = None,
-) -> None:
-    """Write a bundle for machines without internet access; fetch what the cache lacks."""
-    from cpkit.binaries.fetch import export
-
-    entries = _fetch(version, etcd_version, source, arch, only)
-    with run_view() as view:
-        export(entries, destination, view)
-    echo(f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}")
-    echo(f"On the other machine: cpkit artifacts fetch --source {destination.name}")
-
-
-def _fetch(versions: list[str], etcd_version: str, source: str, arch: Arch | None, only: Only | None) -> "list[Entry]":
-    from cpkit.binaries.fetch import cluster_targets, fetch
-    from cpkit.versions import Version, version_table
-
-    table = version_table()
-    targets: list[Target] = []
-    for text in versions or [""]:
-        if etcd_version and text.count(".") == 2:  # both as they run, which drills of adopted clusters need
-            targets += cluster_targets(Version.parse(text), Version.parse(etcd_version), arch or "")
-            continue
-        kubernetes = table.meant(text)
-        row = table.minor(kubernetes)
-        etcd = Version.parse(etcd_version) if etcd_version else row.etcd
-        if only != "etcd" and etcd < row.etcd_floor:
-            raise UsageError(f"etcd {etcd} is older than {row.etcd_floor}, the oldest for Kubernetes {row.kubernetes}")
-        targets += cluster_targets(kubernetes, etcd, arch or "")
-    wanted = [target for target in dict.fromkeys(targets) if only is None or target.product.name == only]
-    with run_view() as view:
-        return [fetch(target, source=source, progress=view) for target in wanted]
-
-
-def _target_json(target: "Target") -> dict[str, Any]:
-    return {"product": target.product.name, "version": str(target.version), "arch": target.arch}
-
-
-def _entry_json(entry: "Entry") -> dict[str, Any]:
-    return _target_json(entry.target) | {
-        "fetched": entry.fetched.isoformat(timespec="seconds"),
-        "origin": {"kind": entry.origin.kind, "place": entry.origin.place, "build": entry.origin.build},
-        "binaries": [{"name": each.name, "sha256": each.sha256, "size": each.size} for each in entry.binaries],
-        "directory": str(entry.directory),
-    }
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e6:.1f} MB"

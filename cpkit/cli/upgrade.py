@@ -155,12 +155,14 @@ def plan(
     output: OutputOption = "table",
 ) -> None:
     """Show what an upgrade would do on each node, in which order and why, and what prevents it; changes nothing."""
-    from cpkit.operations.upgrade.plan import UpgradeOptions, read_and_plan
+    from cpkit.operations.upgrade.plan import UpgradeOptions, read_and_plan, with_newer_patch
     from cpkit.output.plans import upgrade_json, upgrade_page
     from cpkit.output.terminal import Terminal
 
     options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
-    _, found = read_and_plan(load_cluster(inventory, ask_become_pass, kubespray=KUBESPRAY_UPGRADES), options)
+    cluster = load_cluster(inventory, ask_become_pass, kubespray=KUBESPRAY_UPGRADES)
+    _, found = read_and_plan(cluster, options)
+    found = found if to else with_newer_patch(cluster, found)
     if output == "json":
         echo(json.dumps(upgrade_json(found), indent=2))
     else:

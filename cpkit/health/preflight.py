@@ -5,11 +5,12 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import ip_address, ip_interface
 
-from cpkit.binaries.cache import host_arch
+from cpkit.binaries.cache import ARCHITECTURES
 from cpkit.health.checks import Finding, Level, Verdict, fail, ok, unknown, warn
 from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
 from cpkit.health.quorum import join
+from cpkit.health.runtime import containerd_version, other_provider, too_old
 from cpkit.snapshot.agent import RIVALS
 from cpkit.snapshot.model import (
     PRIVATE_PORTS,
@@ -70,10 +71,8 @@ ENOUGH_MEMORY, LEAST_MEMORY = 1.7 * GB, 0.85 * GB
 OLDEST = {"debian": 12.0, "ubuntu": 22.04}
 OLDEST_RHEL = 9.0
 OLDEST_SYSTEMD = 249  # Ubuntu 22.04's
-OLDEST_CONTAINERD = (1, 6)
 GENERATED = "10-containerd-net.conflist"  # by containerd, from the template that role containerd installs
 VXLAN_HEADERS = 50  # bytes
-MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
 # What each disk needs: warn below the first, fail below the second.
 ROOM = {"etcd": (2 * GB, GB), "binaries": (2 * GB, GB), "state": (2 * GB, GB), "packages": (GB, GB // 5)}
 FEW_INODES = 1000
@@ -85,12 +84,8 @@ def _supported(facts: MachineFacts, role: str) -> tuple[Level, str]:
     title = f"{facts.os.get('PRETTY_NAME', name or 'an unknown system')}, {facts.machine}"
     number = re.match(r"\d+(\.\d+)?", facts.os.get("VERSION_ID", ""))
     version = float(number.group()) if number else None
-    if role == "load_balancer":
-        pass  # gets no binaries
-    elif facts.machine not in MACHINES:
+    if role != "load_balancer" and facts.machine not in ARCHITECTURES:  # balancers get no binaries
         return "fail", f"{title}: no binaries for this machine type"
-    elif MACHINES[facts.machine] != host_arch():
-        return "fail", f"{title}: cpkit installs binaries for {host_arch()}, the architecture of the machine it runs on"
     if name in OLDEST:
         if version is None:
             return "warn", f"{title}: not a release"
@@ -204,6 +199,17 @@ def kubelet_host(snapshot: PreflightSnapshot) -> Verdicts:
             yield from found or [ok("the kubelet can start", node=state.name)]
 
 
+def container_runtime(snapshot: PreflightSnapshot) -> Verdicts:
+    """The machine can get cpkit's containerd, or has one that the kubelet works with."""
+    spec = snapshot.cluster.spec
+    for state, facts in readable(snapshot):
+        if state.node.role != "load_balancer":
+            found = [*other_provider(facts.runtime, own=spec.own_runtime)]
+            found += () if spec.own_runtime else too_old(containerd_version(facts.containerd), spec.kubernetes)
+            whose = "cpkit's containerd" if spec.own_runtime else f"the system's containerd {facts.containerd}".strip()
+            yield from (each._replace(node=state.name) for each in found or [ok(whose)])
+
+
 def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: MachineFacts) -> Iterator[tuple[str, str]]:
     spec = snapshot.cluster.spec
     if facts.swap and spec.kubelet_config.get("failSwapOn", True):
@@ -222,13 +228,6 @@ def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: Mach
             "before: name them in /etc/modules-load.d, and reboot."
         )
         yield f"the kernel may not load {join(blocked)}", hint
-    runtime = tuple(map(int, re.findall(r"\d+", facts.containerd)[:2]))
-    if runtime and runtime < OLDEST_CONTAINERD:
-        oldest = ".".join(map(str, OLDEST_CONTAINERD))
-        yield (
-            f"containerd {facts.containerd} is too old",
-            f"Install {oldest} or newer: the kubelet cannot talk to this one.",
-        )
     link = facts.interface_of(state.node.address)
     if link and spec.cluster_pod_network == "flannel" and link.mtu < spec.cluster_pod_mtu + VXLAN_HEADERS:
         text = f"{link.name} carries {link.mtu} bytes a packet, too few for Pods that send {spec.cluster_pod_mtu}"
@@ -653,6 +652,7 @@ CHECKS: dict[str, Callable[[PreflightSnapshot], Verdicts]] = {
     "clock.skew": clock_skew,
     "units.tools": units_tools,
     "kubelet.host": kubelet_host,
+    "kubelet.runtime": container_runtime,
     "dns.upstream": dns_upstream,
     "pods.forwarded": pods_forwarded,
     "names.unique": names_unique,

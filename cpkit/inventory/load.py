@@ -75,6 +75,7 @@ _FORMS = {
     "kube_controller_manager_extra_args": _FLAG,
     "kube_scheduler_extra_args": _FLAG,
     "containerd_registry_mirrors": "write registries and URLs, as docker.io: https://mirror.example.org",
+    **dict.fromkeys(("containerd_registry_cas", "containerd_registry_logins"), "write a host, as example.org:5000"),
     "containerd_http_proxy": "write a URL without a password, as http://proxy.example.org:3128",
     "containerd_no_proxy": "write names, addresses and networks, as .example.org or 192.0.2.0/24",
     "cluster_feature_gates": "write gates as Kubernetes does, as SomeFeature: true",

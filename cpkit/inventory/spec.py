@@ -1,6 +1,7 @@
 """The variables of a cluster, validated."""
 
 import re
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,7 @@ from pydantic import (
     model_validator,
 )
 
+from cpkit.binaries.images import Image
 from cpkit.errors import CpkitError
 from cpkit.versions import Version, version_table
 
@@ -179,6 +181,26 @@ def typed_fields(fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
+def authority(text: str) -> str:
+    """The certificates of one CA or more."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
+    except (ssl.SSLError, TypeError, ValueError):
+        raise ValueError(
+            "must be the text of a CA's certificate, as \"{{ lookup('file', '/path/ca.crt') }}\""
+        ) from None
+    if "PRIVATE KEY" in text:
+        raise ValueError("has a private key in it; nodes need the certificate alone")
+    return f"{text.strip()}\n"
+
+
+def login(fields: dict[str, str]) -> dict[str, str]:
+    """A name and a password for a registry."""
+    if fields.keys() != {"username", "password"} or not all(fields.values()) or ":" in fields["username"]:
+        raise ValueError("must have a username without a colon and a password, and nothing else")
+    return fields
+
+
 Recipient = Annotated[str, AfterValidator(recipient)]
 Signer = Annotated[str, Field(pattern=r"^ssh-ed25519 [A-Za-z0-9+/]+=*$")]
 
@@ -189,10 +211,8 @@ Line = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]*$")]  # more would be mo
 Flags = dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")], Line]
 Gates = dict[Annotated[str, Field(pattern=r"^[A-Z][A-Za-z0-9]*$")], bool]
 San = Annotated[str, AfterValidator(name_or_address)]
-Mirrors = dict[
-    Annotated[str, Field(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?(:[0-9]+)?$")],
-    Annotated[str, Field(pattern=r"^https?://[^/?#@\s\"\\]+(/[^?#\s\"\\]*)?$")],
-]
+Registry = Annotated[str, Field(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?(:[0-9]+)?$")]
+Mirrors = dict[Registry, Annotated[str, Field(pattern=r"^https?://[^/?#@\s\"\\]+(/[^?#\s\"\\]*)?$")]]
 
 
 class ClusterSpec(BaseModel):
@@ -327,11 +347,37 @@ class ClusterSpec(BaseModel):
         Flags, Field(description="More flags of kube-scheduler.", examples=[{"v": "3"}])
     ] = {}
 
+    containerd_provider: Annotated[
+        Literal["cpkit", "system"],
+        Field(description="Whose containerd, runc and CNI plugins run: cpkit's, or those of the machine's system."),
+    ] = "cpkit"
+    containerd_images: Annotated[
+        tuple[Annotated[str, AfterValidator(lambda text: str(Image.parse(text)))], ...],
+        Field(
+            description="Images that every node has without a registry; they come as the binaries do.",
+            examples=[["registry.example.org/app:1.2"]],
+        ),
+    ] = ()
     containerd_registry_mirrors: Annotated[
         Mirrors,
         Field(
             description="Mirrors that images are pulled from, by registry; the registry itself if one does not answer.",
             examples=[{"docker.io": "https://mirror.example.org"}],
+        ),
+    ] = {}
+    containerd_registry_cas: Annotated[
+        dict[Registry, Annotated[str, AfterValidator(authority)]],
+        Field(
+            description="CAs of registries and mirrors, as PEM text, by host.",
+            examples=[{"registry.example.org": "{{ lookup('file', inventory_dir ~ '/registry-ca.crt') }}"}],
+        ),
+    ] = {}
+    containerd_registry_logins: Annotated[
+        dict[Registry, Annotated[dict[str, str], AfterValidator(login)]],
+        Field(
+            repr=False,
+            description="Logins of registries and mirrors, by host. Encrypt the passwords with ansible-vault.",
+            examples=[{"registry.example.org": {"username": "nodes", "password": "{{ x_vaulted_password }}"}}],
         ),
     ] = {}
     containerd_http_proxy: Annotated[
@@ -512,6 +558,11 @@ class ClusterSpec(BaseModel):
     def kubernetes(self) -> Version:
         """The Kubernetes version to run."""
         return Version.parse(self.cluster_kubernetes_version)
+
+    @property
+    def own_runtime(self) -> bool:
+        """Whether cpkit installs containerd, runc and the CNI plugins."""
+        return self.cluster_layout == "cpkit" and self.containerd_provider == "cpkit"
 
     @property
     def shared_api_flags(self) -> dict[str, str]:

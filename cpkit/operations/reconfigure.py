@@ -23,6 +23,7 @@ from cpkit.change.refusals import (
     Refusal,
     format_refusals,
     raise_refusals,
+    refuse_runtimes,
     refuse_version_changes,
     require_inventory_versions,
 )
@@ -181,7 +182,9 @@ FIXED_SETTINGS = (
     _flag("kube-controller-manager", "cluster-cidr", "the addresses of Pods (cluster_pod_cidr)"),
     _flag("kube-controller-manager", "service-cluster-ip-range", "the addresses of Services (cluster_service_cidr)"),
     FixedSetting(
-        "/etc/containerd/config.toml", r'^  bin_dir = "(.*)"$', "the plugins of the Pod network (cluster_pod_network)"
+        "/etc/containerd/config.toml",
+        r'^  bin_dirs? = \[?"(/opt/cni/bin)"',
+        "the plugins of another Pod network (cluster_pod_network)",
     ),
     FixedSetting(
         "/etc/haproxy/haproxy.cfg", r"^    bind :(\d+)$", "the port of the endpoint (cluster_endpoint)", ENDPOINT
@@ -357,7 +360,7 @@ def compare_nodes(cluster: Cluster, options: ReconfigureOptions, listener: Liste
             raise Unreachable(f"it could not be compared: {facts.error}", node=name, hint=facts.hint)
     if bootstrap_stage(snapshot).stage == "new":
         raise Refused("there is no cluster yet to compare", hint="Create it: cpkit bootstrap")
-    if refusals := list(refuse_version_changes(snapshot)):
+    if refusals := [*refuse_version_changes(snapshot), *refuse_runtimes(snapshot, spec.kubernetes)]:
         return Comparison(snapshot, plan_changes(snapshot, (), refusals, only=options.only), RenewalTarget({}))
     binaries = fetch_binaries(cluster, listener)
     leaves = due_leaves(cluster, snapshot, MISFITS)

@@ -123,7 +123,7 @@ def _folding_table(*columns: str) -> Table:
 
 def _shown(name: str, value: Any, inventory: Inventory) -> Any:
     """A value without the passwords in it, and without what was encrypted."""
-    if name in PASSWORDS:
+    if name in {*PASSWORDS, "password"}:
         return HIDDEN
     if isinstance(value, dict):
         return {key: _shown(key, each, inventory) for key, each in value.items()}

@@ -720,6 +720,13 @@ def without_kubelet() -> bool:
     return Path("/etc/systemd/system/kube-apiserver.service").is_file() and not installed
 
 
+def runtime() -> Facts:
+    """Tell whether containerd is cpkit's, and whether Docker runs or starts with the machine, which uses it as well."""
+    wanted = ("multi-user.target.wants/docker.service", "sockets.target.wants/docker.socket")
+    signs = [Path("/run/docker.pid"), *(Path("/etc/systemd/system", name) for name in wanted)]
+    return {"own": Path(OPT, "containerd", "current").is_symlink(), "docker": any(map(Path.exists, signs))}
+
+
 def earlier_timers() -> list[str]:
     """List the timers by which that release renews certificates and takes backups on the nodes."""
     return [name for name in EARLIER_TIMERS if Path("/etc/systemd/system", name).is_file()]
@@ -1118,6 +1125,7 @@ def health(
         tasks["dns", ""] = lambda: ask_dns(runs.dns(dns[0]), *dns[1:])
         tasks["forwarding", ""] = lambda: Path("/proc/sys/net/ipv4/ip_forward").read_text().strip() == "1"
         tasks["pod_range", ""] = pod_range
+        tasks["runtime", ""] = runtime
         tasks["overruled", ""] = overruled
         tasks["dropped_forwards", ""] = dropped_forwards
         tasks["connections", ""] = connections
@@ -1213,10 +1221,11 @@ def served_cluster(active: set[str], listening: set[str]) -> Facts | None:
     }
 
 
-def preflight(role: str, data_dir: str, ports: list[int], endpoint: str) -> Facts:
+def preflight(role: str, data_dir: str, ports: list[int], endpoint: str, own_runtime: bool = True) -> Facts:
     """Read what preflight judges before a machine becomes a node."""
     began = time.time()
     balancer = role == "load_balancer"
+    packages = ("haproxy", "keepalived") if balancer else () if own_runtime else RUNTIME
     release = read_text("/etc/os-release") or read_text("/usr/lib/os-release")
     paths = {"packages": "/usr"} if balancer else {"binaries": "/opt", "state": "/var/lib"}
     paths.update({"etcd": data_dir} if role == "control_plane" else {})
@@ -1254,7 +1263,7 @@ def preflight(role: str, data_dir: str, ports: list[int], endpoint: str) -> Fact
         "disks": {name: disk(path) for name, path in paths.items()},
         "listeners": held,
         "tools": [name for name in ("systemctl", "ip", "haproxy", "keepalived") if shutil.which(name)],
-        "packages": {name: package(name) for name in (("haproxy", "keepalived") if balancer else RUNTIME)},
+        "packages": {name: package(name) for name in packages},
         "etcd_data": entries(data_dir),
         "etcd_data_mounted": os.path.ismount(data_dir),
         "kubernetes": entries(CONFIG),
@@ -1274,6 +1283,7 @@ def preflight(role: str, data_dir: str, ports: list[int], endpoint: str) -> Fact
         "swap": len(read_text("/proc/swaps").splitlines()) > 1,
         "unified_cgroups": Path("/sys/fs/cgroup/cgroup.controllers").is_file(),
         "containerd": containerd.group() if containerd else "",
+        "runtime": runtime(),
         **unusable_modules(),
         "loopback_dns": loopback_dns(),
         "wildcards": sorted(resolved.get("wildcards", ())),

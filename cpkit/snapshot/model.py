@@ -54,6 +54,14 @@ class Component:
 
 
 @dataclass(frozen=True)
+class Runtime:
+    """Whose containerd a machine has."""
+
+    own: bool = False  # cpkit's
+    docker: bool = False  # whether Docker uses it
+
+
+@dataclass(frozen=True)
 class Probe:
     """One HTTPS request; status 0 means that nobody answered."""
 
@@ -181,6 +189,7 @@ class Host:
     connections: tuple[int, int] = (0, 0)  # that the kernel follows, and can follow
     pods_lack_dns: str = ""  # why Pods have no server to ask for names outside the cluster
     pod_range: str = ""  # the addresses that Pods get here
+    runtime: Runtime = Runtime()
     overruled: tuple[str, ...] = ()  # programs whose rules or routes something else has deleted
     without_kubelet: bool = False  # whether the control plane runs here alone, as cpkit's first release installed it
     earlier_timers: tuple[str, ...] = ()  # of that release, which renew certificates and take backups on the nodes
@@ -219,6 +228,7 @@ class Plan:
     pod_network: str = "flannel"  # empty where it is none of cpkit's business
     pods: str = "10.244.0.0/16"  # their addresses
     layout: str = "cpkit"
+    containerd_provider: str = "cpkit"
     jump: bool = False  # whether SSH reaches the nodes through another host
     external_etcd: dict[str, str] = field(default_factory=dict)  # member -> URL
 
@@ -226,6 +236,11 @@ class Plan:
     def members(self) -> tuple[str, ...]:
         """What the members of etcd are called: unless it is external, as the control-plane nodes."""
         return tuple(self.external_etcd or self.control_plane)
+
+    @property
+    def own_runtime(self) -> bool:
+        """Whether cpkit installs containerd."""
+        return self.layout == self.containerd_provider == "cpkit"
 
     @cached_property
     def by_address(self) -> Mapping[str, str]:
@@ -251,6 +266,7 @@ class Plan:
             pod_network=cluster.spec.cluster_pod_network if cluster.spec.cluster_layout == "cpkit" else "",
             pods=str(cluster.spec.cluster_pod_cidr),
             layout=cluster.spec.cluster_layout,
+            containerd_provider=cluster.spec.containerd_provider,
             external_etcd=cluster.spec.cluster_external_etcd,
             jump=any(node.ssh.proxy_jump for node in cluster.nodes),
         )
@@ -509,7 +525,8 @@ class MachineFacts:
     serves: ServedCluster | None = None
     swap: bool = False
     unified_cgroups: bool = True  # cgroup v2 alone
-    containerd: str = ""  # its version
+    containerd: str = ""  # the version of the system's
+    runtime: Runtime = Runtime()
     missing_modules: tuple[str, ...] = ()  # of the kernel
     blocked_modules: tuple[str, ...] = ()  # those that the kernel has, and may not load
     loopback_dns: str = ""  # the DNS server that only the machine itself reaches, if it names no other

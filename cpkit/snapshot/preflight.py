@@ -67,6 +67,7 @@ def read_machine(cluster: Cluster, node: Node) -> NodeState:
             data_dir=cluster.spec.etcd_data_dir,
             ports=sorted(needed_ports(cluster, node)),
             endpoint=cluster.endpoint.host,
+            own_runtime=cluster.spec.own_runtime,
         )
         return NodeState(node, facts=facts, clock=clock_offset(facts.clock, sent, time()))
 

@@ -29,6 +29,8 @@ cluster__without_kubelet: >-
              and groups['control_plane'] | map('extract', hostvars) | selectattr('lock__node', 'defined')
                  | map(attribute='lock__node.without_kubelet') is any) }}
 cluster__etcd: "{{ cluster_etcd_version or lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version) }}"
+cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
+cluster__logins: /etc/cpkit/registry-logins.json
 cluster__pause_image: "registry.k8s.io/pause:{{ lookup('cpkit', 'pause_version') }}"
 cluster__coredns_image: "registry.k8s.io/coredns/coredns:v{{ lookup('cpkit', 'coredns_version') }}"
 cluster__endpoint_host: "{{ cluster_endpoint.split(':')[0] }}"

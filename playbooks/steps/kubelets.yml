@@ -18,5 +18,5 @@
       vars:
         rollout_roles: [containerd, kubelet, kube_proxy, pod_network]
         rollout_what: the kubelet or what it needs
-        rollout_restart: [kubelet, kube-proxy]
+        rollout_restart: [containerd, kubelet, kube-proxy]
         rollout_pods: true

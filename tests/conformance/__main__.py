@@ -37,7 +37,7 @@ PACKAGES = (
 STAGES = ("agnhost", "busybox", "etcd", "glibc-dns-testing", "nautilus", "nginx", "nonewprivs", "sample-apiserver")
 ALL = r"\[Conformance\]"
 LEFT_OUT = "ImageVolume should succeed"
-WHY_LEFT_OUT = "it pulls an image and mounts it as a volume, as containerd can since 2.1, and Debian 12 has 1.6"
+WHY_LEFT_OUT = "it always pulls its image, and the lab has no registry for it"
 NOT_WANTED = ("skipped", "pending")  # all that a report says of specs that were not asked for
 PROCESSES = 8  # most of a spec is waiting
 

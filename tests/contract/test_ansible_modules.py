@@ -613,6 +613,17 @@ def test_a_rollback_restores_the_files_from_before_the_first_change(tmp_path: Pa
     assert (tmp_path / "pki/crt").read_text() == "crt first"
 
 
+def test_a_file_that_is_to_be_absent_is_removed_and_comes_back_by_a_rollback(tmp_path: Path) -> None:
+    replace_files(tmp_path, "first")
+    gone = {"path": f"{tmp_path}/pki/crt", "absent": True}
+    assert files(gone, check=True).values["diff"][0]["before"] == "crt first"
+    assert files(gone, keep=f"{tmp_path}/kept").changed
+    assert [*tree(tmp_path / "pki")] == ["key"]
+    assert not files(gone).changed
+    roll_back(tmp_path, "restored")
+    assert (tmp_path / "pki/crt").read_text() == "crt first"
+
+
 def test_an_incomplete_copy_is_not_restored(tmp_path: Path) -> None:
     replace_files(tmp_path, "first")
     folder = tmp_path / "kept" / str(tmp_path).lstrip("/") / "pki"

@@ -15,9 +15,31 @@ import pytest
 
 from cpkit.binaries import fetch as sources
 from cpkit.binaries.build import Compiler, find_go, parse_version, published_modules
-from cpkit.binaries.cache import ETCD, KUBERNETES, Cache, Entry, Origin, Silent, Target, host_arch
-from cpkit.binaries.fetch import Tampered, cluster_targets, export, extract, fetch, parse_checksum
-from cpkit.cli.lab import artifacts_app
+from cpkit.binaries.cache import (
+    CNI,
+    CONTAINERD,
+    ETCD,
+    KUBERNETES,
+    RUNC,
+    Cache,
+    Entry,
+    Origin,
+    Product,
+    Silent,
+    Target,
+    host_arch,
+)
+from cpkit.binaries.fetch import (
+    Tampered,
+    cluster_targets,
+    export,
+    extract,
+    fetch,
+    image_targets,
+    parse_checksum,
+    runtime_targets,
+)
+from cpkit.cli.artifacts import artifacts_app
 from cpkit.errors import CpkitError, UsageError
 from cpkit.versions import Version
 from tests.contract.artifact_server import Site, serve
@@ -25,6 +47,7 @@ from tests.contract.cli import invoke
 
 TARGET = Target(ETCD, Version(3, 6, 16), "amd64")
 KUBE = Target(KUBERNETES, Version(1, 36, 3), "amd64")
+RUNTIME = runtime_targets(KUBE.version, "amd64")
 CONTENT = {name: hashlib.shake_128(name.encode()).digest(300_000) for name in ETCD.binaries}
 ETCD_PATH = f"/{TARGET.release_dir}/etcd"
 SHA = "ab" * 32
@@ -43,7 +66,7 @@ def site() -> Iterator[Site]:
     with serve(Site()) as site:
         site.publish(TARGET, CONTENT)
         site.publish(KUBE, dict.fromkeys(KUBERNETES.binaries, b"one program"))
-        for target in cluster_targets(KUBE.version, TARGET.version, "amd64")[2:]:
+        for target in (*cluster_targets(KUBE.version, TARGET.version, "amd64")[2:], *RUNTIME):
             site.publish(target, dict.fromkeys(target.product.binaries, target.key.encode()))
         yield site
 
@@ -129,26 +152,83 @@ def test_a_download_resumes_also_in_another_run(site: Site, cache: Cache) -> Non
     assert site.ranges == ["100000", "150000", "200000"]
 
 
-def publish_release(site: Site) -> None:
-    stem, buffer = "etcd-v3.6.16-linux-amd64", io.BytesIO()
+def publish_release(site: Site, folder: str, sums: str, file: str, body: bytes) -> None:
+    site.files[f"/{folder}/{file}"] = body
+    site.files[f"/{folder}/{sums}"] = f"{SHA}  old-{file}\n{hashlib.sha256(body).hexdigest()}  {file}\n".encode()
+
+
+def archive_of(folder: str, content: dict[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
-        for name, body in CONTENT.items():
-            member = tarfile.TarInfo(f"{stem}/{name}")
+        for name, body in content.items():
+            member = tarfile.TarInfo(f"{folder}/{name}")
             member.size = len(body)
             tar.addfile(member, io.BytesIO(body))
-    site.files[f"/v3.6.16/{stem}.tar.gz"] = buffer.getvalue()
-    sha256 = hashlib.sha256(buffer.getvalue()).hexdigest()
-    site.files["/v3.6.16/SHA256SUMS"] = f"{SHA}  old-{stem}.tar.gz\n{sha256}  {stem}.tar.gz\n".encode()
+    return buffer.getvalue()
 
 
-def test_the_release_site_has_kubernetes_as_files_and_etcd_as_an_archive(
-    site: Site, cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_release_site_has_kubernetes_as_files(site: Site, cache: Cache, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sources, "KUBERNETES_SITE", site.url)
-    monkeypatch.setattr(sources, "ETCD_SITE", site.url)
-    publish_release(site)
-    assert contents(fetch(TARGET, cache=cache)) == CONTENT
     assert set(contents(fetch(KUBE, cache=cache)).values()) == {b"one program"}
+
+
+CONTAINERD_FILE, CNI_FILE = "containerd-static-2.3.8-linux-arm64.tar.gz", "cni-plugins-linux-arm64-v1.9.1.tgz"
+
+
+@pytest.mark.parametrize(
+    ("product", "version", "project", "sums", "file", "folder"),
+    [
+        (ETCD, "3.6.16", "etcd-io/etcd", "SHA256SUMS", "etcd-v3.6.16-linux-arm64.tar.gz", "etcd-v3.6.16-linux-arm64"),
+        (CONTAINERD, "2.3.8", "containerd/containerd", f"{CONTAINERD_FILE}.sha256sum", CONTAINERD_FILE, "bin"),
+        (CNI, "1.9.1", "containernetworking/plugins", f"{CNI_FILE}.sha256", CNI_FILE, "."),
+        (RUNC, "1.5.4", "opencontainers/runc", "runc.sha256sum", "runc.arm64", ""),
+    ],
+)
+def test_other_projects_have_their_releases_on_github(
+    site: Site,
+    cache: Cache,
+    monkeypatch: pytest.MonkeyPatch,
+    product: Product,
+    version: str,
+    project: str,
+    sums: str,
+    file: str,
+    folder: str,
+) -> None:
+    monkeypatch.setattr(sources, "GITHUB", site.url)
+    content = {name: f"{name} {version}".encode() for name in product.binaries}
+    body = archive_of(folder, content | {"more": b""}) if folder else content["runc"]
+    publish_release(site, f"{project}/releases/download/v{version}", sums, file, body)
+    entry = fetch(Target(product, Version.parse(version), "arm64"), cache=cache)
+    assert (entry.origin.kind, contents(entry)) == ("release", content)
+
+
+def test_the_newest_patch_is_asked_where_that_is_possible(site: Site, tmp_path: Path) -> None:
+    assert sources.newest_patch(KUBE.version, site.url) is None
+    assert sources.newest_patch(KUBE.version, str(tmp_path)) is None
+    site.files["/release/stable-1.36.txt"] = b"<html>Please sign in</html>"
+    assert sources.newest_patch(KUBE.version, site.url) is None
+    site.files["/release/stable-1.36.txt"] = b"v1.36.8\n"
+    assert sources.newest_patch(KUBE.version, site.url) == Version(1, 36, 8)
+
+
+def test_a_list_of_checksums_has_a_limit(site: Site, cache: Cache) -> None:
+    site.files[site.path(TARGET, "etcd.sha256")] = SHA.encode() + b" " * sources.LONGEST_TEXT
+    with pytest.raises(CpkitError, match="is longer than 4 MiB"):
+        fetch(TARGET, source=site.url, cache=cache)
+
+
+def test_a_bundle_without_an_image_is_named_and_one_with_it_is_listed(site: Site, cache: Cache, tmp_path: Path) -> None:
+    (image,) = image_targets(["app:1"], "amd64")
+    site.publish(image, dict.fromkeys(image.product.binaries, b"layers"))
+    run("export", "--image", "app:1", "--only", "etcd", "--arch", "amd64", "--source", site.url, str(tmp_path / "out"))
+    assert {"product": "image", "version": "docker.io/library/app:1"}.items() <= json.loads(run("list", "-o", "json"))[
+        1
+    ].items()
+    other = Cache(tmp_path / "other")
+    assert [*contents(fetch(image, source=str(tmp_path / "out"), cache=other)).values()] == [b"layers"]
+    with pytest.raises(CpkitError, match=r"does not contain images/docker\.io\+library\+app=2/"):
+        fetch(*image_targets(["app:2"], "amd64"), source=str(tmp_path / "out"), cache=other)
 
 
 def test_binaries_are_built_where_the_release_site_is_unreachable_but_not_after_a_wrong_checksum(
@@ -161,7 +241,7 @@ def test_binaries_are_built_where_the_release_site_is_unreachable_but_not_after_
 
     lines = RecordedProgress()
     monkeypatch.setattr(sources, "build", build)
-    monkeypatch.setattr(sources, "ETCD_SITE", "http://127.0.0.1:9")
+    monkeypatch.setattr(sources, "GITHUB", "http://127.0.0.1:9")
     assert fetch(TARGET, cache=cache, progress=lines).origin.kind == "build"
     assert "cannot reach 127.0.0.1" in lines.lines[0]
     monkeypatch.setattr(sources, "KUBERNETES_SITE", site.url)
@@ -178,7 +258,7 @@ def test_an_exported_bundle_serves_another_machine(site: Site, cache: Cache, tmp
     assert len({each.path.stat().st_ino for each in fetch(KUBE, source=str(bundle), cache=other).binaries}) == 1
     with pytest.raises(CpkitError) as caught:
         fetch(Target(KUBERNETES, Version(1, 37, 2), "amd64"), source=str(bundle), cache=other)
-    assert caught.value.hint == "It contains: etcd v3.6.16, release v1.36.3."
+    assert caught.value.hint.startswith("It contains: etcd v3.6.16, release v1.36.3. ")
 
 
 def test_a_truncated_bundle_is_refused(cache: Cache, entry: Entry, tmp_path: Path) -> None:
@@ -211,11 +291,14 @@ def test_the_command_fetches_lists_verifies_and_drops(site: Site, cache: Cache) 
     assert "Kubernetes 1.36.3 (linux/amd64): 7 binaries" in run(*wanted)
     assert str(cache.directory(KUBE) / "kubectl") in run("list")
     assert [each["product"] for each in json.loads(run("list", "-o", "json"))] == [
+        "cni",
+        "containerd",
         "coredns",
         "etcd",
         "flannel",
         "kubernetes",
         "pause",
+        "runc",
     ]
     damaged = cache.directory(TARGET) / "etcd"
     stat = damaged.stat()
@@ -241,6 +324,7 @@ def test_versions_that_cpkit_does_not_install_are_fetched_for_drills(site: Site,
         (("--version", "1.30.0"), UsageError, "Kubernetes 1.30 is not supported"),
         (("--version", "banana"), UsageError, "'banana' is not a version"),
         (("--etcd-version", "3.5.0"), UsageError, "etcd 3.5.0 is older than 3.6.11"),
+        (("--image", "App:1"), UsageError, "'App:1' is not the name of an image"),
         (("--source", "/does/not/exist"), UsageError, "does not exist"),
         (("--source", "http://127.0.0.1:9"), CpkitError, "cannot reach 127.0.0.1"),
         (("--source", "http://mirror:eighty"), CpkitError, "Invalid port"),

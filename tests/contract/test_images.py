@@ -117,3 +117,40 @@ def test_a_wrong_digest_and_a_missing_platform_are_refused(tmp_path: Path) -> No
         (tmp_path / "other").mkdir()
         with pytest.raises(CpkitError, match="not published for linux/amd64"):
             pull_image(site, DNS, tmp_path / "other")
+
+
+def test_an_image_of_another_architecture_is_refused_also_without_an_index(tmp_path: Path) -> None:
+    with serve(Site()) as site:
+        publish(site, b"layer", arch="arm64")
+        (manifest,) = (body for path, body in site.files.items() if path.startswith(f"{MANIFESTS_PATH}/sha256"))
+        site.files[f"{MANIFESTS_PATH}/v1"] = manifest
+        with pytest.raises(CpkitError, match="is for arm64, and the nodes are amd64"):
+            pull_image(site, DNS, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "answer", [b"<html>", b"[]", b"{}", b'{"config": {"digest": "sha256:../../outside"}, "layers": []}']
+)
+def test_an_answer_that_is_no_image_is_refused(tmp_path: Path, answer: bytes) -> None:
+    with serve(Site({f"{MANIFESTS_PATH}/v1": answer})) as site, pytest.raises(CpkitError, match="no container image"):
+        pull_image(site, DNS, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "whole"),
+    [
+        ("nginx", "docker.io/library/nginx:latest"),
+        ("team/app:1.2", "docker.io/team/app:1.2"),
+        ("registry.example.org/a/b:v1", "registry.example.org/a/b:v1"),
+        ("registry:5000/app", "registry:5000/app:latest"),
+        (f"localhost/app:1@{digest(b'')}", f"localhost/app@{digest(b'')}"),
+    ],
+)
+def test_names_are_completed_as_the_kubelet_does(name: str, whole: str) -> None:
+    assert str(Image.parse(name)) == whole
+
+
+@pytest.mark.parametrize("name", ["", "App", "a b", "a/../b", "https://example.org/app", "app:%i", "a" * 201, "app\n"])
+def test_what_is_no_name_of_an_image_is_refused(name: str) -> None:
+    with pytest.raises(ValueError, match="is not the name of an image"):
+        Image.parse(name)

@@ -60,6 +60,7 @@ def check_refusal(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[
         f"backup_store: admin:{SECRET}@nas.example.org:/srv",
         f"backup_store: s4://backups?secret={SECRET}",
         f"artifacts_source: ['https://admin:{SECRET}@mirror.example.org']",
+        f"containerd_registry_logins: {{docker.io: {{user: admin, password: '{SECRET}'}}}}",
         f"containerd_registry_mirrors: {{docker.io: 'https://admin:{SECRET}@mirror.example.org'}}",
     ],
 )

@@ -128,7 +128,8 @@ def test_containerd_reaches_registries_through_a_proxy_and_the_cluster_without(
     tmp_path: Path, proxy: str, of_the_machine: str | None, expected: list[str]
 ) -> None:
     variables = {
-        "containerd__images": [],
+        "containerd__archives": [],
+        "containerd_images": [],
         "containerd_http_proxy": proxy,
         "containerd_no_proxy": [".intra.example.org"] if proxy else [],
         "lock__node": {"no_proxy": of_the_machine},

@@ -81,6 +81,8 @@ def test_it_is_healthy_and_brought_forward_under_load(cluster: Cluster) -> None:
     with undisturbed(cluster):
         cpkit(cluster, "reconfigure", "--yes")
     cpkit(cluster, "plan")
+    runtimes = cluster.kubectl("get", "nodes", "-o", "jsonpath={..containerRuntimeVersion}").split()
+    assert runtimes == [f"containerd://{version_table().minor(version_table().meant()).containerd}"] * 5
 
 
 def test_its_backup_opens(cluster: Cluster, key: Path) -> None:

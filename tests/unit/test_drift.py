@@ -218,7 +218,7 @@ def test_a_fixed_flag_can_be_corrected_on_some_nodes_but_not_changed_on_all(
         (
             "/etc/containerd/config.toml",
             '  bin_dir = "/usr/lib/cni"\n  conf_dir = "x"',
-            '  bin_dir = "/opt/cni/bin"\n',
+            '  bin_dirs = ["/opt/cni/bin", "/opt/cpkit/cni/current"]\n',
             "cluster_pod_network",
         ),
         ("/etc/haproxy/haproxy.cfg", "f\n    bind :6443\n", "f\n    bind :443\n", "cluster_endpoint"),

@@ -31,6 +31,7 @@ from cpkit.snapshot.model import (
     Measured,
     NodeState,
     PreflightSnapshot,
+    Runtime,
     ServedCluster,
     VipProbe,
 )
@@ -148,6 +149,24 @@ def test_a_healthy_cluster_passes_every_check() -> None:
     assert {finding.check for finding in findings} == set(CHECKS)
 
 
+@pytest.mark.parametrize(
+    ("provider", "changes", "levels"),
+    [
+        ("cpkit", {"containerd": "1.4.13"}, []),
+        ("cpkit", {"runtime": Runtime(own=True, docker=True)}, []),
+        ("system", {"containerd": "1.4.13"}, ["fail"]),
+        ("system", {"containerd": "1.7.24"}, ["warn"]),
+        ("system", {"containerd": "2.2.1", "runtime": Runtime(docker=True)}, []),
+        ("system", {"runtime": Runtime(own=True)}, ["fail"]),
+    ],
+)
+def test_the_runtime_of_a_machine_counts_only_where_it_stays(
+    provider: str, changes: dict[str, Any], levels: list[str]
+) -> None:
+    planned = replace(cluster(), spec=cluster().spec.model_copy(update={"containerd_provider": provider}))
+    assert [finding.level for finding in problems(with_facts("cp1", **changes), of=planned)] == levels
+
+
 def test_every_problem_has_a_hint() -> None:
     unhealthy = [
         with_facts("cp1", os={}, systemd=0, memory=1, cpus=1, hostname="cp2", tools=frozenset(), interfaces=()),
@@ -188,7 +207,6 @@ def test_operating_systems_are_judged_by_release(release: dict[str, str], level:
     ("changes", "check", "level"),
     [
         ({"machine": "riscv64"}, "os.supported", "fail"),
-        ({"machine": "aarch64" if platform.machine() == "x86_64" else "x86_64"}, "os.supported", "fail"),
         ({"pod_networks": ("87-podman-bridge.conflist",)}, "leftovers", "fail"),
         ({"systemd": 0}, "os.systemd", "fail"),
         ({"systemd": 241}, "os.systemd", "warn"),
@@ -203,7 +221,7 @@ def test_operating_systems_are_judged_by_release(release: dict[str, str], level:
         ({"disks": {"binaries": Disk("/opt", 9 * GB, no_programs=True)}}, "disk.binaries", "fail"),
         ({"swap": True}, "kubelet.host", "fail"),
         ({"unified_cgroups": False}, "kubelet.host", "fail"),
-        ({"containerd": "1.4.13"}, "kubelet.host", "fail"),
+        ({"runtime": Runtime(docker=True)}, "kubelet.runtime", "fail"),
         ({"missing_modules": ("vxlan",)}, "kubelet.host", "fail"),
         ({"blocked_modules": ("overlay",)}, "kubelet.host", "fail"),
         ({"loopback_dns": "127.0.0.1"}, "dns.upstream", "fail"),

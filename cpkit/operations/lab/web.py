@@ -19,7 +19,8 @@ from cpkit.versions import version_table
 REQUESTS = 10
 ROLLOUT_TIMEOUT = 60.0
 IMPORT_TIMEOUT = 300.0
-IMPORT = ("ctr", "--namespace", "k8s.io", "images", "import")
+PATH = "PATH=/opt/cpkit/containerd/current:/usr/bin"  # cpkit's containerd, or else the system's
+IMPORT = ("env", PATH, "ctr", "--namespace", "k8s.io", "images", "import")
 
 
 def serve_web(lab: str, listener: Listener) -> tuple[str, tuple[str, ...]]:

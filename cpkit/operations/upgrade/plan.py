@@ -1,10 +1,11 @@
 """Plan an upgrade: what is done on which nodes in which order, and what forbids it."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from cpkit.backup.keys import EncryptWith
+from cpkit.binaries.fetch import newest_patch
 from cpkit.change.components import (
     KUBERNETES,
     Round,
@@ -14,11 +15,19 @@ from cpkit.change.components import (
     groups_of,
 )
 from cpkit.change.kubelets import outdated_kubelets
-from cpkit.change.refusals import Refusal, format_refusals, raise_refusals, refuse_bare_pods, refuse_held_pods
+from cpkit.change.refusals import (
+    Refusal,
+    format_refusals,
+    raise_refusals,
+    refuse_bare_pods,
+    refuse_held_pods,
+    refuse_runtimes,
+)
 from cpkit.change.rolling import GATE_TIMEOUT, Pass, pending_nodes
 from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
 from cpkit.health.quorum import join
+from cpkit.health.runtime import node_runtimes, outdated_runtimes, too_old
 from cpkit.inventory.spec import Cluster, ClusterSpec
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
 from cpkit.operations.upgrade.passes import has_target, pass_name, upgrade_passes
@@ -34,6 +43,7 @@ from cpkit.operations.upgrade.target import finalize_target, rollback_target, up
 from cpkit.snapshot.adoption import read_control_plane
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.versions import Version, version_table
 from cpkit.waiting import wait_for
 
 
@@ -159,6 +169,8 @@ def read_and_plan(
     if kubelets and steps[-1].emulates:  # no kubelet may be newer than an API server behaves
         remarks.append("kubelets follow when the upgrade is finalized")
         kubelets = ()
+    refusals += refuse_runtimes(snapshot, steps[-1].kubernetes)
+    remarks += _runtime_remarks(snapshot, steps[-1].kubernetes, kubelets)
     refusals += [*refuse_bare_pods(facts.pods, kubelets), *refuse_held_pods(facts.held, kubelets)]
     waiting = {(each.namespace, each.budget): each for each in facts.held if each.waits and each.node in kubelets}
     remarks += [f"{each.words} before more of its Pods are healthy" for each in waiting.values()]
@@ -172,6 +184,27 @@ def read_and_plan(
         kubelets=kubelets,
         programs="kubelet" if snapshot.plan.layout == "kubeadm" else plan.programs,
     )
+
+
+def with_newer_patch(cluster: Cluster, plan: UpgradePlan) -> UpgradePlan:
+    """The plan with a remark, if the source of binaries says that its minor has a newer patch."""
+    newest = newest_patch(plan.target.kubernetes, cluster.spec.artifacts_source)
+    if newest is None or newest <= plan.target.kubernetes:
+        return plan
+    return replace(plan, remarks=(*plan.remarks, f"Kubernetes {newest} is released: --to {newest}"))
+
+
+def _runtime_remarks(snapshot: Snapshot, kubernetes: Version, kubelets: Collection[str]) -> Iterator[str]:
+    """Which Nodes get another containerd with their kubelet, or keep one that is older than Kubernetes wants."""
+    alike: dict[str, list[str]] = {}
+    for name in outdated_runtimes(snapshot, kubernetes):
+        how = "comes with the kubelet" if name in kubelets else "is installed by cpkit reconfigure"
+        alike.setdefault(f"containerd {version_table().minor(kubernetes).containerd} {how}", []).append(name)
+    for name, version in () if snapshot.plan.own_runtime else node_runtimes(snapshot).items():
+        for each in too_old(version, kubernetes, layout=snapshot.plan.layout):
+            if each.level == "warn":
+                alike.setdefault(f"{each.text}. {each.hint}", []).append(name)
+    yield from (f"{join(names)}: {text}" for text, names in alike.items())
 
 
 def _choose_target(spec: ClusterSpec, snapshot: Snapshot, options: UpgradeOptions) -> Target:

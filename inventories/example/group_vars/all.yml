@@ -127,9 +127,25 @@ cluster_kubernetes_version: 1.36.3
 
 # --- containerd ---
 
+# Whose containerd, runc and CNI plugins run: cpkit's, or those of the machine's system. One of
+# cpkit, system.
+# containerd_provider: cpkit
+
+# Images that every node has without a registry; they come as the binaries do.
+# For example: [registry.example.org/app:1.2]
+# containerd_images: []
+
 # Mirrors that images are pulled from, by registry; the registry itself if one does not answer.
 # For example: {docker.io: https://mirror.example.org}
 # containerd_registry_mirrors: {}
+
+# CAs of registries and mirrors, as PEM text, by host.
+# For example: {registry.example.org: "{{ lookup('file', inventory_dir ~ '/registry-ca.crt') }}"}
+# containerd_registry_cas: {}
+
+# Logins of registries and mirrors, by host. Encrypt the passwords with ansible-vault.
+# For example: {registry.example.org: {password: '{{ x_vaulted_password }}', username: nodes}}
+# containerd_registry_logins: {}
 
 # Proxy through which images are pulled; the one that systemd has for all services if empty.
 # For example: http://proxy.example.org:3128

@@ -7,11 +7,25 @@ from typing import Any
 from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
-from cpkit.binaries.cache import host_arch
-from cpkit.binaries.fetch import cached
+from cpkit.binaries.cache import ARCHITECTURES, OWN_IMAGES, Binary, Cache, host_arch
+from cpkit.binaries.fetch import Registries, by_name, cluster_targets, fetch, image_targets, runtime_targets
 from cpkit.errors import CpkitError
 from cpkit.paths import cache_dir
 from cpkit.versions import Version
+
+
+def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any]) -> dict[str, Binary]:
+    """Look up what a node needs. Only here is it known that a node has another architecture, so that is fetched."""
+    kubernetes, etcd = Version.parse(arguments["kubernetes"]), Version.parse(arguments["etcd"])
+    targets = [*cluster_targets(kubernetes, etcd, arch), *image_targets(arguments.get("images", ()), arch)]
+    targets += runtime_targets(kubernetes, arch) if arguments.get("runtime") else ()
+    if arch != host_arch():
+        registries = Registries(variables["containerd_registry_cas"], variables["containerd_registry_logins"])
+        return by_name(fetch(target, source=variables["artifacts_source"], registries=registries) for target in targets)
+    entries = {target: Cache.default().lookup(target) for target in targets}
+    if lacking := [str(target) for target, entry in entries.items() if entry is None]:
+        raise CpkitError(f"the cache lacks {', '.join(lacking)}", hint="Fetch them first: cpkit artifacts fetch")
+    return by_name(filter(None, entries.values()))
 
 
 class ActionModule(ActionBase):
@@ -22,23 +36,20 @@ class ActionModule(ActionBase):
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         arguments = self._task.args
+        variables = task_vars or {}
+        arch = ARCHITECTURES.get(variables.get("lock__node", {}).get("machine"), host_arch())
         try:
-            binaries = cached(Version.parse(arguments["kubernetes"]), Version.parse(arguments["etcd"]))
+            binaries = find_binaries(arguments, arch, variables)
         except CpkitError as error:
             raise AnsibleActionFail(f"{error}. {error.hint}") from error
-        if binaries is None:
-            raise AnsibleActionFail(
-                f"Kubernetes {arguments['kubernetes']} or etcd {arguments['etcd']} is not in the cache. "
-                "Fetch them first: cpkit artifacts fetch"
-            )
         only = arguments.get("only") or binaries
         wanted = {
-            "arch": host_arch(),
+            "arch": arch,
             "select": arguments.get("select"),
             "binaries": [
                 {
                     "component": binary.component,
-                    "version": str(binary.version),
+                    "version": "" if binary.component == OWN_IMAGES else str(binary.version),
                     "name": binary.name,
                     "sha256": binary.sha256,
                     "size": binary.size,

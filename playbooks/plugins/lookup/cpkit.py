@@ -10,6 +10,8 @@ options:
     description:
       - C(kubernetes_version) is the default Kubernetes version, C(etcd_version) the etcd that goes with O(kubernetes).
       - C(flannel_version), C(coredns_version) and C(pause_version) are of what nodes run beside Kubernetes.
+      - C(runtime_versions) are those of containerd, runc and cni that go with O(kubernetes).
+      - C(image_files) are the names of the archives of O(images).
       - C(address) is the address in O(network) with this O(number).
       - C(lock_owner) is the owner of a lock that is taken from here.
       - C(pki_paths) are the files that tell which certificates a node of this O(layout) lacks, C(request_paths) those
@@ -21,6 +23,9 @@ options:
   kubernetes:
     description: A Kubernetes version.
     type: str
+  images:
+    description: Names of images.
+    type: list
   layout:
     description: How the control plane runs, as the variable C(cluster_layout).
     type: str
@@ -50,6 +55,7 @@ from typing import Any
 from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
+from cpkit.binaries.fetch import image_targets, runtime_targets
 from cpkit.cluster_lock import lock_owner
 from cpkit.errors import CpkitError
 from cpkit.pki.authorities import Authorities
@@ -83,6 +89,13 @@ class LookupModule(LookupBase):
 
     def _etcd_version(self) -> str:
         return str(version_table().minor(Version.parse(self.get_option("kubernetes"))).etcd)
+
+    def _runtime_versions(self) -> dict[str, str]:
+        targets = runtime_targets(Version.parse(self.get_option("kubernetes")))
+        return {target.product.name: str(target.version) for target in targets}
+
+    def _image_files(self) -> list[str]:
+        return [name for target in image_targets(self.get_option("images")) for name in target.product.binaries]
 
     def _flannel_version(self) -> str:
         return str(version_table().flannel)

@@ -33,14 +33,18 @@ class Plan:
         staged: list[tuple[Path, Path]] = []
         try:
             for entry in self.files:
-                staged.append((_stage(entry), Path(str(entry["path"]))))  # noqa: PERF401 - each at once, to be removed
+                if not entry.get("absent"):
+                    staged.append((_stage(entry), Path(str(entry["path"]))))  # noqa: PERF401 - each is to be removed
             for temporary, path in staged:
                 temporary.rename(path)
         except BaseException:
             for temporary, _ in staged:
                 temporary.unlink(missing_ok=True)  # may hold a key
             raise
-        for folder in {path.parent for _, path in staged}:
+        for entry in self.files:
+            if entry.get("absent"):
+                Path(str(entry["path"])).unlink()
+        for folder in {Path(str(entry["path"])).parent for entry in self.files}:
             sync(folder)
 
 
@@ -84,15 +88,18 @@ def replace_link(path: Path, target: str) -> None:
     rename_synced(_stage_link(path, target), path)
 
 
-def keep(paths: list[str], folder: str) -> None:
-    """Copy files, where they exist, into a folder for root alone; what was kept first stays."""
+def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
+    """Copy files into a folder for root alone; what was kept first stays. With `absent`, note those that are new."""
     for path in paths:
         source, target = Path(path), Path(folder) / path.lstrip("/")
-        if os.path.lexists(target) or not os.path.lexists(source):
+        mark, new = target.with_name(f"{target.name}{ABSENT}"), not os.path.lexists(source)
+        if os.path.lexists(target) or mark.exists() or (new and not absent):
             continue
         make_folder(Path(folder), 0o700)
         make_folder(target.parent)
-        if source.is_symlink():
+        if new:
+            write_file(mark, "")
+        elif source.is_symlink():
             replace_link(target, str(source.readlink()))
             # Next to the link that selects a version: the version before it.
             replace_link(source.with_name("before"), str(source.readlink()))
@@ -122,17 +129,20 @@ def remove_kept(folder: str) -> None:
 
 
 STAGED = ".cpkit-"  # how the names of incomplete files begin
+ABSENT = ".cpkit-absent"  # how the names end that stand for a file which was not there
 
 
 def _in_place(entry: dict[str, object]) -> dict[str, object]:
     """An entry without a mode changes what a file says, and nothing else: links are followed, owner and mode stay."""
-    if "link" in entry or entry["mode"]:
+    if "content" not in entry or entry["mode"]:
         return entry
     path = Path(str(entry["path"])).resolve()
     return {**_entry(path, str(path)), "content": entry["content"]}
 
 
 def _entry(path: Path, original: str) -> dict[str, object]:
+    if original.endswith(ABSENT):
+        return {"path": original.removesuffix(ABSENT), "absent": True}
     if path.is_symlink():
         return {"path": original, "link": str(path.readlink())}
     status = path.stat()
@@ -190,6 +200,8 @@ def _directory_differs(entry: dict[str, object]) -> bool:
 
 def _file_differs(entry: dict[str, object]) -> bool:
     path = Path(str(entry["path"]))
+    if entry.get("absent"):
+        return os.path.lexists(path)
     if "link" in entry:
         return _link_target(path) != str(entry["link"])
     if path.is_symlink() or not path.is_file():
@@ -218,4 +230,4 @@ def _diff(entry: dict[str, object]) -> dict[str, str]:
     if entry.get("secret"):
         return header | {"before": "(secret)\n" if path.exists() else "", "after": "(secret, changed)\n"}
     before = path.read_text(errors="replace") if path.is_file() else ""
-    return header | {"before": before, "after": str(entry["content"])}
+    return header | {"before": before, "after": str(entry.get("content", ""))}

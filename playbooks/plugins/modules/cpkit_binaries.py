@@ -10,7 +10,8 @@ description:
   - Its checksum is verified on the node.
   - A version is selected by one rename of a symbolic link; other versions stay where they are.
   - The action plugin of the same name reads the controller's cache and sends what the node lacks. It takes the versions
-    C(kubernetes) and C(etcd), and the names of binaries in C(only), all if not given.
+    C(kubernetes) and C(etcd), whether the node gets C(runtime), the names of more C(images), and the names of
+    binaries in C(only), all if not given.
 options:
   binaries:
     description: Entries with C(component), C(version), C(name), C(sha256), C(size) and C(cached), its path in a cache.
@@ -152,7 +153,7 @@ def main() -> None:
     wanted = module.params
     arch = ARCHITECTURES.get(platform.machine(), platform.machine())
     if wanted["arch"] not in {"", arch}:
-        module.fail_json(msg=f"cpkit has binaries for {wanted['arch']}, as the machine it runs on; this one is {arch}")
+        module.fail_json(msg=f"cpkit has binaries for {wanted['arch']}, and this machine is {arch}")
     node = Binaries(Path(wanted["root"]))
     versions = {entry["component"]: str(entry["version"]) for entry in wanted["binaries"]}
     chosen = versions if wanted["select"] is None else wanted["select"]

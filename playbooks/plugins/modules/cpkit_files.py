@@ -15,6 +15,7 @@ options:
     description:
       - Entries with C(path), C(content), C(mode), and optionally C(owner), C(group) and C(secret).
       - Or with C(path) and C(link), for a symbolic link.
+      - Or with C(path) and C(absent), for a file that is removed.
       - An empty C(mode) leaves the file where it is, also behind a link, with its mode and owner.
     type: list
     elements: dict
@@ -50,7 +51,9 @@ options:
     type: int
     default: 60
   keep:
-    description: A folder that keeps replaced files until C(cpkit_rollback) restores or removes them.
+    description:
+      - A folder that keeps replaced files until C(cpkit_rollback) restores or removes them.
+      - With O(unit), files that are new go again when the others are restored.
     type: str
     default: ""
 author: cpkit
@@ -140,7 +143,7 @@ def _refuse(module: AnsibleModule, reason: str, result: dict[str, Any]) -> None:
 
 def _apply(wanted: dict[str, Any], plan: Plan, unit: str, change: str) -> None:
     if wanted["keep"]:
-        keep([str(entry["path"]) for entry in plan.files], wanted["keep"])
+        keep([str(entry["path"]) for entry in plan.files], wanted["keep"], absent=bool(unit))
     if change == "restart" or (plan.paths and not change and unit and is_alive(properties(unit))):
         make_folder(pending(unit).parent)
         pending(unit).touch()

@@ -68,6 +68,22 @@ kubelet:
   description: The version of the node's kubelet, empty without one.
   type: str
   returned: when not released
+runs_pods:
+  description: Whether the node has the unit of a kubelet.
+  type: bool
+  returned: when not released
+own_runtime:
+  description: Whether the node has cpkit's containerd.
+  type: bool
+  returned: when not released
+registry_files:
+  description: The files that cpkit has written for registries.
+  type: list
+  returned: when not released
+machine:
+  description: The node's architecture, as uname names it.
+  type: str
+  returned: when not released
 no_proxy:
   description: What services reach without the proxy that systemd has for all of them. Null if it has none.
   type: str
@@ -104,6 +120,9 @@ RESOLVERS = (
 SERVER = re.compile(r"^nameserver\s+(\S+)", re.MULTILINE)
 KUBELET = Path("/opt/cpkit/kubelet/current")
 KUBELET_CERTIFICATE = Path("/etc/kubernetes/pki/kubelet.crt")
+KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
+RUNTIME = Path("/opt/cpkit/containerd/current")
+REGISTRIES, LOGINS = Path("/etc/containerd/certs.d"), Path("/etc/cpkit/registry-logins.json")
 API_SERVER = Path("/etc/systemd/system/kube-apiserver.service")
 
 
@@ -115,6 +134,13 @@ def resolv_conf() -> str:
         if servers and not any(server.startswith(("127.", "::1")) for server in servers):
             return path
     return there[0] if there else "/etc/resolv.conf"
+
+
+def registry_files() -> list[str]:
+    """List cpkit's files for registries; others may have put their own beside them."""
+    files = [path for path in REGISTRIES.glob("*/*") if path.is_file()]
+    ours = [path for path in files if path.read_bytes().startswith(b"# Installed by cpkit")]
+    return sorted(map(str, ours + ([LOGINS] if LOGINS.exists() else [])))
 
 
 def no_proxy() -> str | None:
@@ -219,6 +245,10 @@ def main() -> None:
         without_kubelet=API_SERVER.is_file() and not (KUBELET.is_symlink() or KUBELET_CERTIFICATE.is_file()),
         unified_cgroups=UNIFIED.is_file(),
         kubelet=str(KUBELET.readlink()) if KUBELET.is_symlink() else "",
+        runs_pods=KUBELET_UNIT.is_file(),
+        own_runtime=RUNTIME.is_symlink(),
+        registry_files=registry_files(),
+        machine=os.uname().machine,
         no_proxy=no_proxy(),
         resolv_conf=resolv_conf(),
     )

@@ -1,7 +1,7 @@
 ---
-- name: Look for the container runtime and the network plugins
+- name: Look for the programs that come with the system
   ansible.builtin.find:
-    paths: [/usr/sbin, /usr/bin, /sbin, /bin, /usr/local/sbin, /usr/local/bin, "{{ containerd__plugins }}"]
+    paths: [/usr/sbin, /usr/bin, /sbin, /bin, /usr/local/sbin, /usr/local/bin, "{{ containerd__system_plugins }}"]
     patterns: "{{ containerd__programs.keys() | list }}"
     file_type: any
   register: containerd__found
@@ -16,7 +16,9 @@
 
 - name: Install and start containerd
   cpkit_files:
+    directories: "{{ [{'path': '/etc/containerd/conf.d', 'mode': '0755'}] if cluster__own_runtime else [] }}"
     files: "{{ containerd__files }}"
     unit: containerd.service
-    on_change: restart # containers keep running
+    # Containers keep running. Before the first kubelet, what runs is the system's, and has none of the cluster.
+    on_change: "{{ cluster__on_change if lock__node.runs_pods else 'restart' }}"
     keep: "{{ cluster__keep }}"

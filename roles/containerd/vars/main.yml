@@ -1,26 +1,35 @@
 ---
 # Programs, and the packages that have them.
-containerd__programs:
+containerd__programs: "{{ {'nft': 'nftables'} | combine({} if cluster__own_runtime else containerd__system_programs) }}"
+containerd__system_programs:
   containerd: containerd
   runc: runc
-  nft: nftables
   ptp: containernetworking-plugins
 containerd__missing: >-
   {{ containerd__programs.keys() | difference(containerd__found.files | map(attribute='path') | map('basename'))
      | map('extract', containerd__programs) | list }}
-# Another Pod network than cpkit's brings its plugins itself, and puts them where all of them do.
-containerd__plugins: /usr/lib/cni
-containerd__plugin_dir: "{{ containerd__plugins if cluster_pod_network == 'flannel' else '/opt/cni/bin' }}"
-containerd__files: "{{ containerd__settings + (lookup('template', 'mirrors.yml.j2') | from_yaml or []) }}"
+containerd__system_plugins: /usr/lib/cni
+containerd__files: "{{ containerd__settings + (containerd__own if cluster__own_runtime else []) + containerd__registries }}"
 containerd__settings:
-  - {path: /etc/containerd/config.toml, content: "{{ lookup('template', 'config.toml.j2') }}", mode: "0644"}
+  - path: /etc/containerd/config.toml
+    content: "{{ lookup('template', 'config.toml.j2' if cluster__own_runtime else 'system.toml.j2') }}"
+    mode: "0644"
   - path: /etc/systemd/system/containerd.service.d/cpkit.conf
     content: "{{ lookup('template', 'containerd.service.j2') }}"
     mode: "0644"
+containerd__versions: "{{ lookup('cpkit', 'runtime_versions', kubernetes=cluster__kubernetes) }}"
+# This unit takes the place of a package's, which stays where it is.
+containerd__own:
+  - {path: /opt/cpkit/containerd/current, link: "{{ containerd__versions.containerd }}"}
+  - {path: /opt/cpkit/runc/current, link: "{{ containerd__versions.runc }}"}
+  - {path: /opt/cpkit/cni/current, link: "{{ containerd__versions.cni }}"}
+  - {path: /etc/systemd/system/containerd.service, content: "{{ lookup('file', 'containerd.service') }}\n", mode: "0644"}
+containerd__registries: "{{ lookup('template', 'registries.yml.j2') | from_yaml or [] }}"
 # The cluster's DNS runs on control-plane nodes.
-containerd__images: >-
+containerd__archives: >-
   {{ ['pause/' ~ lookup('cpkit', 'pause_version') ~ '/pause.tar']
-     + (['coredns/' ~ lookup('cpkit', 'coredns_version') ~ '/coredns.tar'] if inventory_hostname in groups['control_plane'] else []) }}
+     + (['coredns/' ~ lookup('cpkit', 'coredns_version') ~ '/coredns.tar'] if inventory_hostname in groups['control_plane'] else [])
+     + lookup('cpkit', 'image_files', images=containerd_images) | map('regex_replace', '^', 'images/') | list }}
 # Network plugins inherit it from containerd, and some ask the API by the address of its Service.
 containerd__no_proxy: >-
   {{ ([lock__node.no_proxy] if lock__node.no_proxy else []) + containerd_no_proxy

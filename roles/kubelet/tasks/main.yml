@@ -6,6 +6,10 @@
     files:
       - {path: /opt/cpkit/kubelet/current, link: "{{ cluster__kubelet }}"}
       - {path: /var/lib/kubelet/config.yaml, content: "{{ kubelet__config | to_nice_yaml }}", mode: "0600"}
+      - path: /var/lib/kubelet/credential-providers.yaml
+        content: "{{ kubelet__providers | to_nice_yaml }}"
+        mode: "0600"
+        absent: "{{ not kubelet__logins }}"
       - {path: /etc/cpkit/wait_for_node.py, content: "{{ lookup('file', 'wait_for_node.py') }}", mode: "0644"}
       # Sorted after the distribution's files and those of hardening tools, which are applied again at any time.
       - {path: /etc/sysctl.d/zz-cpkit.conf, content: "# Installed by cpkit. Pods need it.\nnet.ipv4.ip_forward = 1\n", mode: "0644"}

@@ -22,3 +22,14 @@ kubelet__defaults:
   tlsCertFile: "{{ kubelet__pki }}/kubelet.crt"
   tlsPrivateKeyFile: "{{ kubelet__pki }}/kubelet.key"
   tlsMinVersion: VersionTLS12
+kubelet__logins: "{{ containerd_registry_logins | default({}) | length > 0 }}"
+# The file of logins is a provider's whole answer, so the provider is cat, and a new password needs no restart.
+kubelet__providers:
+  apiVersion: kubelet.config.k8s.io/v1
+  kind: CredentialProviderConfig
+  providers:
+    - name: cat
+      args: ["{{ cluster__logins }}"]
+      apiVersion: credentialprovider.kubelet.k8s.io/v1
+      defaultCacheDuration: 0s
+      matchImages: "{{ ((containerd_registry_logins | default({})) | list + (containerd_registry_mirrors | default({})) | list) | unique }}"

@@ -1,4 +1,17 @@
 ---
+# First, as a registry may refuse them.
+- name: Try the logins of registries, and write them
+  cpkit_logins:
+    path: "{{ cluster__logins }}"
+    logins: "{{ containerd_registry_logins }}"
+    mirrors: "{{ containerd_registry_mirrors }}"
+    cas: "{{ containerd_registry_cas }}"
+  environment: "{{ node__proxy if containerd_http_proxy else {} }}"
+  no_log: true
+  when:
+    - inventory_hostname not in groups['load_balancer'] | default([])
+    - containerd_registry_logins | default({}) | length > 0 or cluster__logins in lock__node.registry_files | default([])
+
 - name: Record which cluster the machine belongs to
   cpkit_files:
     directories:

@@ -7,6 +7,7 @@ from pathlib import Path
 FLANNEL = Path("/run/flannel/subnet.env")
 TEMPLATE = Path("/etc/kubernetes/cni.json")
 NETWORK = Path("/etc/cni/net.d/10-containerd-net.conflist")  # containerd reads it again when it changes
+CTR = Path("/opt/cpkit/containerd/current/ctr")  # unless containerd is the system's
 ADDRESSES = Path("/var/lib/cni/networks/pods")  # a file for each address, with the ID of the Pod's sandbox
 
 
@@ -22,7 +23,7 @@ def write_network(pods: str) -> None:
 
 def restart_pod(sandbox: str) -> None:
     """End a Pod's sandbox; the kubelet starts the Pod again, with a new address."""
-    command = ["ctr", "--namespace", "k8s.io", "tasks", "kill", "--signal", "SIGKILL", sandbox]
+    command = [CTR if CTR.exists() else "ctr", "--namespace", "k8s.io", "tasks", "kill", "--signal", "SIGKILL", sandbox]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode and "not found" not in done.stderr:
         raise SystemExit(done.stderr)

@@ -5,7 +5,7 @@
 
 - name: Look for containerd
   ansible.builtin.find:
-    paths: [/usr/bin, /usr/local/bin, /usr/sbin, /usr/local/sbin]
+    paths: [/opt/cpkit/containerd/current/, /usr/bin, /usr/local/bin, /usr/sbin, /usr/local/sbin]
     patterns: [ctr]
     file_type: any
   register: retire__containerd
@@ -18,7 +18,7 @@
   when: retire__containerd.matched > 0
 
 - name: List the containers
-  ansible.builtin.command: ctr --namespace k8s.io tasks list --quiet
+  ansible.builtin.command: "{{ retire__ctr }} tasks list --quiet"
   register: retire__containers
   changed_when: false
   failed_when: retire__containers.rc != 0 and not ansible_check_mode
@@ -26,7 +26,7 @@
   when: retire__containerd.matched > 0
 
 - name: Stop the containers
-  ansible.builtin.command: ctr --namespace k8s.io tasks delete --force {{ item }}
+  ansible.builtin.command: "{{ retire__ctr }} tasks delete --force {{ item }}"
   loop: "{{ retire__containers.stdout_lines | default([]) }}"
   register: retire__stopped
   # One that ends by itself meanwhile is gone at the next attempt.

@@ -2,6 +2,14 @@
 retire__serving: [kube-scheduler.service, kube-controller-manager.service, kube-apiserver.service]
 retire__balancing: [keepalived.service, haproxy.service]
 retire__running_pods: [cpkit-network.service, kubelet.service, kube-proxy.service, flannel.service]
+retire__ctr: "{{ retire__containerd.files[0].path }} --namespace k8s.io"
+# The system's own containerd stays, as something else may use it.
+retire__runtime: "{{ ['containerd.service'] if lock__node.own_runtime | default(false) else [] }}"
+retire__runtime_paths:
+  - /etc/containerd/config.toml
+  - /etc/systemd/system/containerd.service
+  - /etc/systemd/system/containerd.service.d/cpkit.conf
+  - /opt/cpkit/containerd/current
 # The leftovers of an interrupted run contain keys as well; those of a restore would block the next one.
 retire__kept:
   - rotation
@@ -23,12 +31,14 @@ retire__timer_paths: >-
      + ['/opt/cpkit/backup', '/opt/cpkit/renewal', '/var/lib/cpkit/backup', '/var/lib/cpkit/renewal']
      + ['/var/lib/prometheus/node-exporter/cpkit_backup.prom', '/var/lib/prometheus/node-exporter/cpkit_renewal.prom'] }}
 retire__units: >-
-  {{ retire__timers + retire__serving + ['etcd.service'] if retire__member else retire__balancing if retire__balancer else [] }}
+  {{ (retire__timers + retire__serving + ['etcd.service'] if retire__member else retire__balancing if retire__balancer else [])
+     + retire__runtime }}
 # containerd watches the directory of network configurations, and would not see one that takes its place.
 retire__kubelet_paths: >-
   {{ ['/var/lib/kubelet', '/var/lib/cni', '/etc/cni/net.d/*', '/etc/sysctl.d/zz-cpkit.conf',
       '/etc/systemd/system/*.service.d/cpkit-proxy.conf']
-     + ['cpkit-network', 'kubelet', 'kube-proxy', 'flannel'] | map('regex_replace', '^(.*)$', '/etc/systemd/system/\1.service') | list }}
+     + ['cpkit-network', 'kubelet', 'kube-proxy', 'flannel'] | map('regex_replace', '^(.*)$', '/etc/systemd/system/\1.service') | list
+     + (retire__runtime_paths if retire__runtime else []) }}
 # etcd's data goes first and the mark of the cluster last, so that half a machine is never taken for a fresh one.
 retire__paths: >-
   {{ ([retire_etcd_data_dir, '/etc/kubernetes']

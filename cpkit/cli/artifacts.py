@@ -1,0 +1,208 @@
+"""cpkit artifacts."""
+
+import json
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from cpkit.cli.options import OutputOption, echo, examples, new_app, run_view
+from cpkit.errors import Exit, UsageError
+
+if TYPE_CHECKING:
+    from cpkit.binaries.cache import Entry, Target
+
+artifacts_app = new_app("Fetch, verify and export the binaries and images of nodes.")
+
+
+Arch = Literal["amd64", "arm64"]
+Only = Literal["kubernetes", "etcd"]
+VersionsOption = Annotated[
+    list[str], typer.Option("--version", help="Kubernetes version, as 1.36.3 or 1.36; may be repeated.")
+]
+EtcdVersionOption = Annotated[
+    str, typer.Option("--etcd-version", help="etcd version.  [default: the one for the Kubernetes minor]")
+]
+SourceOption = Annotated[
+    str,
+    typer.Option("--source", help="auto, or the URL, directory or tar of a mirror or an exported bundle."),
+]
+ArchOption = Annotated[
+    Arch | None, typer.Option("--arch", help="Architecture of the nodes.  [default: this machine's]")
+]
+OnlyOption = Annotated[Only | None, typer.Option("--only", help="Only Kubernetes, or only etcd.")]
+ImagesOption = Annotated[
+    list[str], typer.Option("--image", help="An image of your own, for containerd_images; may be repeated.")
+]
+ClusterOption = Annotated[
+    str,
+    typer.Option(
+        "--inventory", "-i", metavar="NAME|PATH", help="Take versions, images and the logins of registries from it."
+    ),
+]
+
+
+@artifacts_app.command(
+    epilog=examples("cpkit artifacts fetch --version 1.36.3", "cpkit artifacts fetch --source /mnt/usb/cpkit.tar")
+)
+def fetch(
+    version: VersionsOption = [],  # noqa: B006 - typer copies it
+    etcd_version: EtcdVersionOption = "",
+    source: SourceOption = "auto",
+    arch: ArchOption = None,
+    only: OnlyOption = None,
+    image: ImagesOption = [],  # noqa: B006
+    inventory: ClusterOption = "",
+) -> None:
+    """Download binaries into the cache and verify their checksums.
+
+    They come from the release site, or are built from Go modules where it is unreachable. Downloads resume.
+    """
+    for entry in _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source):
+        echo(f"{entry.target}: {len(entry.binaries)} binaries, {_size(entry.size)}, in {entry.directory}")
+
+
+@artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
+def list_(output: OutputOption = "table") -> None:
+    """List the cached binaries and where they came from."""
+    from cpkit.binaries.cache import Cache
+
+    cache = Cache.default()
+    entries = [entry for target in cache.targets() if (entry := cache.read(target))]
+    if output == "json":
+        echo(json.dumps([_entry_json(entry) for entry in entries], indent=2))
+    elif not entries:
+        echo("The cache is empty. Fill it with `cpkit artifacts fetch`.")
+    for entry in entries if output == "table" else ():
+        origin = f"built with {entry.origin.build['go']}" if entry.origin.build else f"from {entry.origin.place}"
+        echo(str(entry.target), bold=True, nl=False)
+        echo(f"  {_size(entry.size)}, {origin}, {entry.fetched.astimezone():%Y-%m-%d %H:%M}")
+        for binary in entry.binaries:
+            echo(f"  {binary.path}")
+
+
+@artifacts_app.command(epilog=examples("cpkit artifacts verify", "cpkit artifacts verify --drop"))
+def verify(
+    output: OutputOption = "table",
+    drop: Annotated[bool, typer.Option("--drop", help="Remove damaged binaries from the cache.")] = False,
+) -> None:
+    """Verify the checksums of all cached binaries; exit code 3 if one is damaged."""
+    from cpkit.binaries.cache import Cache
+
+    cache = Cache.default()
+    found = {target: cache.verify(target) for target in cache.targets()}
+    if output == "json":
+        echo(json.dumps([_target_json(target) | {"problems": each} for target, each in found.items()], indent=2))
+    else:
+        for target, problems in found.items():
+            echo(f"{target}: {'; '.join(problems) or 'OK'}")
+    damaged = [target for target, problems in found.items() if problems]
+    for target in damaged if drop else ():
+        cache.drop(target)
+        echo(f"{target}: removed; fetch it again with `cpkit artifacts fetch`", err=True)
+    if damaged:
+        if not drop:
+            echo("Remove damaged binaries with --drop, then fetch them again.", err=True)
+        raise typer.Exit(Exit.REFUSED)
+
+
+@artifacts_app.command(
+    epilog=examples(
+        "cpkit artifacts export --version 1.36.3 --version 1.37.2 cpkit-bundle.tar.xz",
+        "cpkit artifacts export --image registry.example.org/app:1.2 cpkit-bundle.tar",
+        "cpkit artifacts export -i prod cpkit-bundle.tar",
+    )
+)
+def export(
+    destination: Annotated[Path, typer.Argument(metavar="FILE_OR_DIR", help="A directory, .tar, .tar.gz or .tar.xz.")],
+    version: VersionsOption = [],  # noqa: B006 - typer copies it
+    etcd_version: EtcdVersionOption = "",
+    source: SourceOption = "auto",
+    arch: ArchOption = None,
+    only: OnlyOption = None,
+    image: ImagesOption = [],  # noqa: B006
+    inventory: ClusterOption = "",
+) -> None:
+    """Write a bundle for machines without internet access; fetch what the cache lacks."""
+    from cpkit.binaries.cache import OwnImage
+    from cpkit.binaries.fetch import export
+
+    entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source)
+    with run_view() as view:
+        export(entries, destination, view)
+    echo(f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}")
+    names = [entry.target.product.title for entry in entries if isinstance(entry.target, OwnImage)]
+    if names:
+        echo(f"For the nodes to import the images, set in the inventory:\n  artifacts_source: /PATH/{destination.name}")
+        echo(f"  containerd_images: {json.dumps(names)}")
+    else:
+        echo(f"On the other machine: cpkit artifacts fetch --source {destination.name}")
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """What the options ask for."""
+
+    versions: list[str]
+    etcd: str
+    arch: str
+    only: Only | None
+    images: list[str]
+    inventory: str
+
+
+def _fetch(wanted: Wanted, source: str) -> "list[Entry]":
+    from cpkit.binaries.fetch import OPEN, Registries, fetch, image_targets
+    from cpkit.inventory.load import load_inventory
+
+    registries = OPEN
+    if wanted.inventory:
+        spec = load_inventory(wanted.inventory).spec
+        registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
+        wanted = replace(wanted, images=[*spec.containerd_images, *wanted.images])
+        if not wanted.versions:
+            wanted = replace(wanted, versions=[str(spec.kubernetes)], etcd=wanted.etcd or str(spec.etcd))
+    try:
+        images = image_targets(wanted.images, wanted.arch)
+    except ValueError as error:
+        raise UsageError(f"--image: {error}") from error
+    targets = [target for text in wanted.versions or [""] for target in _version_targets(text, wanted)]
+    targets = [*images, *(target for target in targets if wanted.only in {None, target.product.name})]
+    with run_view() as view:
+        return [fetch(each, source=source, progress=view, registries=registries) for each in dict.fromkeys(targets)]
+
+
+def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
+    from cpkit.binaries.fetch import cluster_targets, runtime_targets
+    from cpkit.versions import Version, version_table
+
+    table = version_table()
+    if wanted.etcd and text.count(".") == 2:  # both as they run, which drills of adopted clusters need
+        kubernetes, etcd = Version.parse(text), Version.parse(wanted.etcd)
+    else:
+        kubernetes = table.meant(text)
+        row = table.minor(kubernetes)
+        etcd = Version.parse(wanted.etcd) if wanted.etcd else row.etcd
+        if wanted.only != "etcd" and etcd < row.etcd_floor:
+            raise UsageError(f"etcd {etcd} is older than {row.etcd_floor}, the oldest for Kubernetes {row.kubernetes}")
+    runtime = runtime_targets(kubernetes, wanted.arch) if kubernetes.series in table.minors else ()
+    return (*cluster_targets(kubernetes, etcd, wanted.arch), *runtime)
+
+
+def _target_json(target: "Target") -> dict[str, Any]:
+    version = target.product.title if target.product.name == "image" else str(target.version)
+    return {"product": target.product.name, "version": version, "arch": target.arch}
+
+
+def _entry_json(entry: "Entry") -> dict[str, Any]:
+    return _target_json(entry.target) | {
+        "fetched": entry.fetched.isoformat(timespec="seconds"),
+        "origin": {"kind": entry.origin.kind, "place": entry.origin.place, "build": entry.origin.build},
+        "binaries": [{"name": each.name, "sha256": each.sha256, "size": each.size} for each in entry.binaries],
+        "directory": str(entry.directory),
+    }
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e6:.1f} MB"

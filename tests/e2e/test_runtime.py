@@ -1,0 +1,197 @@
+"""A cluster goes from the system's containerd to cpkit's, and gets registries and images; each test goes on."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ruamel.yaml import YAML
+
+from cpkit.binaries.cache import Cache
+from cpkit.errors import Exit
+from cpkit.versions import version_table
+from tests.e2e.cluster import Cluster, bootstrap, wait_until
+from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
+from tests.e2e.registry import CTR, PASSWORD, USER, Registry, start_registry
+
+pytestmark = pytest.mark.long
+
+TABLE = version_table()
+OWN = f"containerd://{TABLE.minors[TABLE.default].containerd}"
+PAUSE = f"registry.k8s.io/pause:{TABLE.pause}"
+DROP_IN = "/etc/containerd/conf.d/own.toml"
+FILES = "sha256sum /etc/containerd/config.toml /etc/systemd/system/containerd.service.d/*; ls /etc/systemd/system"
+HANDLER = """version = 3
+[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.second]
+  runtime_type = "io.containerd.runc.v2"
+[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.second.options]
+  BinaryName = "/opt/cpkit/runc/current/runc"
+  Root = "/run/second"
+  SystemdCgroup = CGROUPS
+"""
+
+
+def set_variables(lab: Lab, **variables: Any) -> None:
+    path, yaml = lab.inventory / "group_vars" / "all.yml", YAML()
+    content = yaml.load(path)
+    content.update(variables)
+    yaml.dump(content, path)
+
+
+def cpkit(cluster: Cluster, *words: str, code: int = Exit.OK) -> str:
+    done = run_cpkit(*words, "-i", cluster.lab.name, timeout=TIMEOUT)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def runtimes(cluster: Cluster) -> set[str]:
+    return {*cluster.kubectl("get", "nodes", "-o", "jsonpath={..containerRuntimeVersion}").split()}
+
+
+def run_pod(cluster: Cluster, name: str, image: str, policy: str, **spec: Any) -> None:
+    overrides = f"--overrides={json.dumps({'spec': spec})}"
+    cluster.kubectl("run", name, f"--image={image}", f"--image-pull-policy={policy}", overrides)
+    cluster.kubectl("wait", "pod", name, "--for=condition=Ready", "--timeout=55s")
+
+
+@pytest.fixture(scope="module")
+def cluster(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
+    lab = make_lab(nodes=1, balancers=0, workers=1)
+    set_variables(lab, containerd_provider="system")
+    made = bootstrap(lab, tmp_path_factory.mktemp("kubeconfig"))
+    assert run_cpkit("lab", "web", lab.name, timeout=TIMEOUT).returncode == Exit.OK
+    return made
+
+
+@pytest.fixture(scope="module")
+def registry(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Registry:
+    return start_registry(cluster.lab, tmp_path_factory.mktemp("registry"))
+
+
+def test_the_runtime_of_the_system_stays_and_is_named_as_old(cluster: Cluster) -> None:
+    assert runtimes(cluster) == {"containerd://1.6.20"}
+    assert ("runtime.version", "wk1") in cluster.wait_until_healthy().problems("warn")
+    assert "cp1 and wk1: containerd 1.6.20 is not tested with" in cpkit(cluster, "upgrade", "plan")
+
+
+def test_the_containerd_of_docker_is_not_replaced(cluster: Cluster) -> None:
+    set_variables(cluster.lab, containerd_provider="cpkit")
+    before = cluster.on_each(FILES, ["cp1", "wk1"])
+    cluster.lab.on("wk1", "touch /run/docker.pid")
+    try:
+        assert "wk1: Docker uses its containerd" in cpkit(cluster, "reconfigure", "--yes", code=Exit.REFUSED)
+    finally:
+        cluster.lab.on("wk1", "rm /run/docker.pid")
+    assert cluster.on_each(FILES, ["cp1", "wk1"]) == before
+
+
+def test_a_runtime_that_does_not_come_up_is_taken_back(cluster: Cluster) -> None:
+    unusable = 'version = 3\n[plugins."io.containerd.cri.v1.runtime".containerd]\ndefault_runtime_name = "none"'
+    cluster.lab.on("cp1", f"mkdir -p /etc/containerd/conf.d; echo '{unusable}' >{DROP_IN}")
+    before, restarts = cluster.on_each(FILES, ["cp1", "wk1"]), cluster.restarts()
+    try:
+        said = cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED)
+    finally:
+        cluster.lab.on("cp1", f"rm {DROP_IN}")
+    assert "the node was rolled back" in said
+    assert cluster.on_each(FILES, ["cp1", "wk1"]) == before
+    assert cluster.lab.on("cp1", "readlink /proc/$(pidof containerd)/exe") == "/usr/bin/containerd"
+    cluster.wait_until_healthy()
+    assert cluster.restarts() == restarts
+
+
+def test_cpkits_runtime_takes_over_the_containers(cluster: Cluster) -> None:
+    processes, restarts = cluster.lab.on("wk1", "pidof agnhost"), cluster.restarts()
+    with cluster.requests_to_service("cp1") as requests:
+        cpkit(cluster, "reconfigure", "--yes")
+    assert (requests.failed, requests.answered > 0) == (0, True)
+    wait_until(lambda: runtimes(cluster) == {OWN}, 30)
+    assert (cluster.lab.on("wk1", "pidof agnhost"), cluster.restarts()) == (processes, restarts)
+    assert ("runtime.version", "wk1") not in cluster.wait_until_healthy().problems("warn")
+    cpkit(cluster, "plan")
+
+
+def test_pods_of_before_go_on_living_and_end(cluster: Cluster) -> None:
+    first, second = cluster.pods()
+    assert cluster.kubectl("exec", first, "--", "/agnhost", "dns-server-list")
+    cluster.lab.on("wk1", "kill -9 $(pidof agnhost)")
+    wait_until(lambda: all(pod.endswith(" 1") for pod in cluster.pods().values()), 60, lambda: str(cluster.pods()))
+    cluster.kubectl("delete", "pod", second, "--timeout=50s")
+    cluster.kubectl("rollout", "status", "deployment/web", "--timeout=50s")
+
+
+def test_there_is_no_way_back_in_place(cluster: Cluster) -> None:
+    set_variables(cluster.lab, containerd_provider="system")
+    try:
+        assert "it runs cpkit's containerd" in cpkit(cluster, "reconfigure", "--yes", code=Exit.REFUSED)
+    finally:
+        set_variables(cluster.lab, containerd_provider="cpkit")
+
+
+def test_a_registry_that_refuses_the_login_or_is_not_trusted_is_named_first(
+    cluster: Cluster, registry: Registry
+) -> None:
+    before = cluster.on_each(FILES, ["cp1", "wk1"])
+    set_variables(cluster.lab, containerd_registry_logins={registry.host: {"username": USER, "password": "wrong"}})
+    assert "Name its CA in containerd_registry_cas" in cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED)
+    set_variables(cluster.lab, containerd_registry_cas={registry.host: registry.ca})
+    assert f"{registry.host} refuses the login of {USER}" in cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED)
+    assert cluster.on_each(FILES, ["cp1", "wk1"]) == before
+
+
+def test_images_come_from_a_registry_its_mirror_and_a_bundle(
+    cluster: Cluster, registry: Registry, tmp_path: Path
+) -> None:
+    lab = cluster.lab
+    private, carried = registry.push(PAUSE, "library/private:1"), registry.push(PAUSE, f"carried:{lab.name}")
+    cgroups = lab.on("wk1", "grep -o 'SystemdCgroup = .*' /etc/containerd/config.toml").split()[-1]
+    lab.on("wk1", f"echo '{HANDLER.replace('CGROUPS', cgroups)}' >{DROP_IN}")
+    password = "{% raw %}" + PASSWORD + "{% endraw %}"
+    set_variables(lab, containerd_registry_logins={registry.host: {"username": USER, "password": password}})
+    bundle, elsewhere = tmp_path / "bundle", tmp_path / "cache"
+    with pytest.MonkeyPatch.context() as patch:  # on a machine of its own, which reaches the registry
+        binaries = Cache.default().root
+        patch.setenv("XDG_CACHE_HOME", str(elsewhere))
+        (elsewhere / "cpkit" / "artifacts").mkdir(parents=True)
+        (elsewhere / "cpkit" / "artifacts" / "etcd").symlink_to(binaries / "etcd")
+        said = cpkit(cluster, "artifacts", "export", "--only", "etcd", "--image", carried, str(bundle))
+    assert f'containerd_images: ["{carried}"]' in said
+    mirrors = {"docker.io": f"https://{registry.host}"}
+    set_variables(lab, artifacts_source=str(bundle), containerd_images=[carried], containerd_registry_mirrors=mirrors)
+    said = cpkit(cluster, "reconfigure", "--yes") + cpkit(cluster, "plan") + cpkit(cluster, "inventory")
+
+    run_pod(cluster, "carried", carried, "Never")
+    run_pod(cluster, "private", private, "Always")
+    run_pod(cluster, "mirrored", "private:1", "Always")
+    said += "".join(path.read_text() for path in lab.cluster_state.glob("runs/*/*") if path.is_file())
+    assert PASSWORD.split()[0] not in said + "".join(cluster.on_each("journalctl", ["wk1"]).values())
+    assert lab.on("wk1", "stat --format=%a /etc/cpkit/registry-logins.json") == "600"
+
+
+def test_images_that_no_registry_may_have_are_pinned(cluster: Cluster, registry: Registry) -> None:
+    pinned = cluster.lab.on("wk1", f"{CTR} images list | grep pinned=pinned | cut -d' ' -f1").split()
+    assert {PAUSE, f"{registry.host}/carried:{cluster.lab.name}"} <= {*pinned}
+
+
+def test_what_others_add_to_the_runtime_has_outlived_the_run(cluster: Cluster) -> None:
+    runtime = {"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "second"}}
+    cluster.kubectl("apply", "--filename=-", stdin=json.dumps(runtime | {"handler": "second"}))
+    run_pod(cluster, "second", PAUSE, "Never", runtimeClassName="second")
+    assert cluster.lab.on("wk1", "ls /run/second/k8s.io")
+
+
+def test_registries_that_leave_the_inventory_leave_the_nodes(cluster: Cluster) -> None:
+    cluster.lab.on("wk1", "mkdir /etc/containerd/certs.d/own.example; touch /etc/containerd/certs.d/own.example/ca.crt")
+    set_variables(
+        cluster.lab, containerd_registry_cas={}, containerd_registry_logins={}, containerd_registry_mirrors={}
+    )
+    cpkit(cluster, "reconfigure", "--yes")
+    left = cluster.lab.on("wk1", "find /etc/containerd/certs.d /etc/cpkit/registry-logins.json -type f 2>&- || true")
+    assert left == "/etc/containerd/certs.d/own.example/ca.crt"
+
+
+def test_a_reset_gives_the_machine_its_own_containerd_back(cluster: Cluster) -> None:
+    cpkit(cluster, "reset", "--no-backup", "--confirm", cluster.lab.name)
+    assert not cluster.lab.on("wk1", "pidof containerd agnhost pause || true")
+    program = cluster.lab.on("wk1", f"rm {DROP_IN}; systemctl start containerd; readlink /proc/$(pidof containerd)/exe")
+    assert program == "/usr/bin/containerd"
