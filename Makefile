@@ -4,6 +4,7 @@
 #                  five nodes, the loss of all or most of them, and Kubernetes' own tests of the network
 # make conformance   Kubernetes' own conformance suite, against the lab of make demo; writes docs/conformance.md
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
+# make versions   which versions are newer than those in cpkit/versions.yml; needs Go
 # make clean  take the labs down and remove what make built
 
 # The first that runs and is new enough: a version manager's shim may be on PATH and name an interpreter that is not there.
@@ -16,7 +17,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # Where it is set, every call of cpkit compiles cpkit anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test lint unit contract molecule e2e conformance bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs
+.PHONY: demo test lint unit contract molecule e2e conformance bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions
 
 setup: system $(VENV)/.installed
 
@@ -83,6 +84,9 @@ etcd-stubs:
 	$(PYTHON) -m venv .venv/stubs
 	.venv/stubs/bin/python -m pip install --quiet grpcio-tools==1.62.3 'setuptools<80'
 	.venv/stubs/bin/python -m grpc_tools.protoc -I. --python_out=. cpkit/etcd/etcd.proto
+
+versions: $(VENV)/.installed
+	$(BIN)/python scripts/versions.py
 
 bench: upgrade-artifacts
 	$(BIN)/python -m bench
