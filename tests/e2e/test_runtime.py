@@ -133,9 +133,9 @@ def test_a_registry_that_refuses_the_login_or_is_not_trusted_is_named_first(
 ) -> None:
     before = cluster.on_each(FILES, ["cp1", "wk1"])
     set_variables(cluster.lab, containerd_registry_logins={registry.host: {"username": USER, "password": "wrong"}})
-    assert "Name its CA in containerd_registry_cas" in cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED)
+    assert "Name its CA in containerd_registry_cas" in cpkit(cluster, "reconfigure", "--yes", code=Exit.REFUSED)
     set_variables(cluster.lab, containerd_registry_cas={registry.host: registry.ca})
-    assert f"{registry.host} refuses the login of {USER}" in cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED)
+    assert f"{registry.host} refuses the login of {USER}" in cpkit(cluster, "reconfigure", "--yes", code=Exit.REFUSED)
     assert cluster.on_each(FILES, ["cp1", "wk1"]) == before
 
 

@@ -7,10 +7,18 @@
     mirrors: "{{ containerd_registry_mirrors }}"
     cas: "{{ containerd_registry_cas }}"
   environment: "{{ node__proxy if containerd_http_proxy else {} }}"
+  register: node__logins
   no_log: true
+  failed_when: false
   when:
     - inventory_hostname not in groups['load_balancer'] | default([])
     - containerd_registry_logins | default({}) | length > 0 or cluster__logins in lock__node.registry_files | default([])
+
+- name: Refuse a login that its registry does not accept
+  ansible.builtin.fail:
+    msg: "{{ node__logins.msg | default('') }}"
+  vars: {lock__refusal: refused}
+  when: node__logins is not skipped and node__logins.paths is not defined
 
 - name: Record which cluster the machine belongs to
   cpkit_files:
