@@ -144,7 +144,7 @@ def pull(registry: Files, image: Image, target: Target, staging: Path) -> None:
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise CpkitError(f"{image} is no container image: {error!r}", hint="Check its name.") from error
     if arch != target.arch:
-        raise CpkitError(f"{image} is for {arch}, and the nodes are {target.arch}", hint=OTHER_ARCH)
+        raise CpkitError(f"{image} is for {arch}, and is needed for {target.arch}", hint=OTHER_ARCH)
     (name,) = target.product.binaries
     if name.endswith(".tar"):
         write_archive(image, manifest, {blob.name: blob for blob in (config, *layers)}, staging / name)

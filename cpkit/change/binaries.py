@@ -56,7 +56,8 @@ def fetch_binaries(cluster: Cluster, listener: Listener, target: Target | None =
     """Have in the cache what the nodes need for the inventory's versions, or for those of a target."""
     spec = cluster.spec
     versions = target or Target(spec.kubernetes, spec.etcd)
-    wanted = [*cluster_targets(versions.kubernetes, versions.etcd), *image_targets(spec.containerd_images)]
+    wanted = [*cluster_targets(versions.kubernetes, versions.etcd)]
+    wanted += image_targets(spec.containerd_images) if spec.cluster_layout == "cpkit" else ()
     wanted += runtime_targets(versions.kubernetes) if spec.own_runtime else ()
     registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
     return by_name(

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
@@ -136,14 +137,18 @@ def operator_inventory(cluster: Cluster, host_keys: Mapping[str, str]) -> dict[s
     values = spec.model_dump(mode="json", exclude_defaults=True) | {"cluster_kubernetes_version": str(spec.kubernetes)}
     for name in _local_places(cluster):
         del values[name]
-    values |= {
+    # Templates are filled in by now; what looks like one is a password, or other text.
+    texts = {name: scalar(value) for name, value in values.items()}
+    texts |= {name: f"!unsafe {texts[name]}" for name, value in values.items() if re.search("{[{%#]", str(value))}
+    ssh = {
         "ansible_user": USER,
         "ansible_ssh_private_key_file": "{{ inventory_dir }}/id_ed25519",
         "ansible_ssh_common_args": "-o UserKnownHostsFile={{ inventory_dir }}/known_hosts",
     }
+    texts |= {name: scalar(value) for name, value in ssh.items()}
     return {
         "hosts.yml": json.dumps({"all": {"children": groups}}, indent=2) + "\n",
-        "all.yml": "".join(f"{name}: {scalar(value)}\n" for name, value in values.items()),
+        "all.yml": "".join(f"{name}: {text}\n" for name, text in texts.items()),
         "known_hosts": "".join(f"{host_keys[node.name]}\n" for node in cluster.nodes),
     }
 

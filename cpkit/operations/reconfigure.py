@@ -100,9 +100,12 @@ def _changes_on_host(event: Mapping[str, Any], role: str, task: str) -> Iterator
 
 def interrupted_changes(snapshot: Snapshot) -> Iterator[Change]:
     """The nodes that an interrupted run left in the middle of a change."""
-    for name in (*snapshot.control_plane, *snapshot.load_balancers):
-        if change_in_progress(snapshot, name):
-            component, action = ("services", "start") if name in snapshot.control_plane else ("haproxy", "reload")
+    for names, component, action in (
+        (snapshot.control_plane, "services", "start"),
+        (snapshot.load_balancers, "haproxy", "reload"),
+        (snapshot.workers, "kubelet", "restart"),  # or else a later failure would bring back what was kept now
+    ):
+        for name in (name for name in names if change_in_progress(snapshot, name)):
             yield Change(name, component, action, why="a run was interrupted while it changed this")
 
 

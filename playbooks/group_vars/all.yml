@@ -30,6 +30,8 @@ cluster__without_kubelet: >-
                  | map(attribute='lock__node.without_kubelet') is any) }}
 cluster__etcd: "{{ cluster_etcd_version or lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version) }}"
 cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
+# A restore needs neither a runtime nor a registry before the data is back; the registry may be part of that data.
+cluster__with_pods: "{{ etcd_restore_lacking is not defined }}"
 cluster__logins: /etc/cpkit/registry-logins.json
 cluster__pause_image: "registry.k8s.io/pause:{{ lookup('cpkit', 'pause_version') }}"
 cluster__coredns_image: "registry.k8s.io/coredns/coredns:v{{ lookup('cpkit', 'coredns_version') }}"

@@ -124,7 +124,7 @@ def test_an_image_of_another_architecture_is_refused_also_without_an_index(tmp_p
         publish(site, b"layer", arch="arm64")
         (manifest,) = (body for path, body in site.files.items() if path.startswith(f"{MANIFESTS_PATH}/sha256"))
         site.files[f"{MANIFESTS_PATH}/v1"] = manifest
-        with pytest.raises(CpkitError, match="is for arm64, and the nodes are amd64"):
+        with pytest.raises(CpkitError, match="is for arm64, and is needed for amd64"):
             pull_image(site, DNS, tmp_path)
 
 

@@ -48,6 +48,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[control_plane.
         yield cluster
 
 
+@pytest.mark.parametrize("password", ["a{{b", "a{%b", "x{#y#}z"])
+def test_the_operator_gets_passwords_as_they_are(tmp_path: Path, password: str) -> None:
+    logins = {"example.org": {"username": "nodes", "password": password}}
+    (tmp_path / "group_vars").mkdir()
+    (tmp_path / "hosts.yml").write_text("all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.1}}}}}")
+    variables = tmp_path / "group_vars" / "all.yml"
+    variables.write_text(f"cluster_name: a\ncluster_endpoint: b\ncontainerd_registry_logins: !unsafe {logins}\n")
+    variables.write_text(operator_inventory(load_inventory(tmp_path), {"cp1": ""})["all.yml"])
+    assert load_inventory(tmp_path).spec.containerd_registry_logins == logins
+
+
 def custom(kind: str, spec: dict[str, Any], name: str = "cluster") -> str:
     return json.dumps({"apiVersion": "cpkit.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 

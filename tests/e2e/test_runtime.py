@@ -51,7 +51,8 @@ def runtimes(cluster: Cluster) -> set[str]:
 def run_pod(cluster: Cluster, name: str, image: str, policy: str, **spec: Any) -> None:
     overrides = f"--overrides={json.dumps({'spec': spec})}"
     cluster.kubectl("run", name, f"--image={image}", f"--image-pull-policy={policy}", overrides)
-    cluster.kubectl("wait", "pod", name, "--for=condition=Ready", "--timeout=55s")
+    code, _, _ = cluster.try_kubectl("wait", "pod", name, "--for=condition=Ready", "--timeout=55s")
+    assert not code, cluster.kubectl("events", f"--for=pod/{name}")
 
 
 @pytest.fixture(scope="module")
@@ -173,10 +174,10 @@ def test_images_that_no_registry_may_have_are_pinned(cluster: Cluster, registry:
     assert {PAUSE, f"{registry.host}/carried:{cluster.lab.name}"} <= {*pinned}
 
 
-def test_what_others_add_to_the_runtime_has_outlived_the_run(cluster: Cluster) -> None:
+def test_what_others_add_to_the_runtime_has_outlived_the_run(cluster: Cluster, registry: Registry) -> None:
     runtime = {"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "second"}}
     cluster.kubectl("apply", "--filename=-", stdin=json.dumps(runtime | {"handler": "second"}))
-    run_pod(cluster, "second", PAUSE, "Never", runtimeClassName="second")
+    run_pod(cluster, "second", f"{registry.host}/library/private:1", "Always", runtimeClassName="second")
     assert cluster.lab.on("wk1", "ls /run/second/k8s.io")
 
 

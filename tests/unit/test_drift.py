@@ -145,6 +145,11 @@ def test_an_interrupted_change_is_finished_or_undone_first() -> None:
     assert not list(interrupted_changes(HEALTHY))
 
 
+def test_an_interrupted_change_of_a_worker_is_finished_although_its_files_are_right() -> None:
+    snapshot = snapshot_with(lambda raw: host(raw, "wk1").update(kept_change=True))
+    assert [each.nodes for each in plan_changes(snapshot, interrupted_changes(snapshot)).rounds] == [("wk1",)]
+
+
 def test_a_node_that_was_deleted_or_registered_anew_is_repaired() -> None:
     def edit(raw: Raw) -> None:
         for server in NODES:

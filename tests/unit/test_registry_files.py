@@ -13,10 +13,10 @@ ROOT = "/etc/containerd/certs.d"
 PULL = ["pull", "resolve"]
 
 
-def render(mirrors: dict[str, str], cas: dict[str, str], there: list[str]) -> dict[str, dict[str, Any]]:
+def render(mirrors: dict[str, str], cas: dict[str, str], there: list[str], *logins: str) -> dict[str, dict[str, Any]]:
     template = Environment(trim_blocks=True, autoescape=False).from_string(TEMPLATE.read_text())  # noqa: S701 - no HTML
-    node = {"registry_files": there}
-    text = template.render(containerd_registry_mirrors=mirrors, containerd_registry_cas=cas, lock__node=node)
+    variables = {"containerd_registry_mirrors": mirrors, "containerd_registry_cas": cas}
+    text = template.render(variables, containerd_registry_logins=logins, lock__node={"registry_files": there})
     return {file["path"].removeprefix(f"{ROOT}/"): file for file in YAML(typ="safe").load(text)}
 
 
@@ -43,3 +43,12 @@ def test_files_of_registries_that_are_no_longer_named_go() -> None:
     there = [f"{ROOT}/docker.io/hosts.toml", f"{ROOT}/ghcr.io/hosts.toml", "/etc/cpkit/registry-logins.json"]
     files = render({"docker.io": "https://mirror.example.org"}, {}, there)
     assert [path for path, file in files.items() if file.get("absent")] == ["ghcr.io/hosts.toml"]
+
+
+def test_the_login_of_a_mirror_is_shown_to_no_other_host() -> None:
+    files = render({"docker.io": "https://harbor.example.org/v2/hub"}, {}, [], "harbor.example.org")
+    assert tomllib.loads(files["docker.io/hosts.toml"]["content"]) == {
+        "server": "https://harbor.example.org/v2/hub",
+        "capabilities": PULL,
+        "override_path": True,
+    }

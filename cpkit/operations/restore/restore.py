@@ -13,6 +13,7 @@ from cpkit.backup.contents import COMPARED_FILES, key_files
 from cpkit.backup.keys import key_to_texts
 from cpkit.backup.store import Store, Trust, find_backup, open_store
 from cpkit.backup.verify import VerifiedBackup, verify_backup
+from cpkit.binaries.fetch import ensure
 from cpkit.change.backup import trust_own_backups
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.frame import monitored, open_change
@@ -297,6 +298,7 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
             own = cluster.spec.cluster_layout == "cpkit"
             if own and _lacks_kubelets(snapshot):
                 with plays.step("Start the kubelets of new machines"):
+                    fetch_binaries(cluster, listener)
                     apply_roles(plays, ansible.play_on(cluster, "site.yml").without(options.lost))
             # Nodes that joined after the backup, or that had other addresses for their Pods then.
             if changed := [name for name in snapshot.nodes if own and misregistered(snapshot, name)]:
@@ -392,7 +394,8 @@ def _restore_play(
 
 def _prepare_nodes(plays: Plays, checked: CheckedRestore, play: ansible.Play) -> None:
     """Install binaries, units and the backup's keys; start nothing that serves data."""
-    fetch_binaries(plays.cluster, plays.listener)
+    spec = plays.cluster.spec
+    ensure(spec.kubernetes, spec.etcd, source=spec.artifacts_source, progress=plays.listener)  # the data needs no more
     with secrets_descriptor(key_files(checked.backup)) as descriptor:
         more = {"etcd_restore_files_descriptor": descriptor, "etcd_restore_lacking": checked.unprepared}
         preparing = replace(play, tags="prepare", limit="all", variables={**play.variables, **more})

@@ -3,6 +3,6 @@
   cpkit_binaries:
     kubernetes: "{{ cluster__kubernetes }}"
     etcd: "{{ cluster__etcd }}"
-    runtime: "{{ cluster__own_runtime }}"
-    images: "{{ containerd_images | default([]) }}"
+    runtime: "{{ cluster__own_runtime and cluster__with_pods }}"
+    images: "{{ containerd_images | default([]) if cluster__with_pods else [] }}"
     select: "{{ artifacts__select }}"

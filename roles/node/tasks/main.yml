@@ -11,6 +11,7 @@
   no_log: true
   failed_when: false
   when:
+    - cluster__with_pods
     - inventory_hostname not in groups['load_balancer'] | default([])
     - containerd_registry_logins | default({}) | length > 0 or cluster__logins in lock__node.registry_files | default([])
 
