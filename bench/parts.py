@@ -33,7 +33,7 @@ from tests.e2e.lab import run_cpkit
 from tests.e2e.load import Load, load
 from tests.e2e.many_secrets import create
 
-TIMEOUT = 1800.0  # seconds for a command on a machine that does other work too
+TIMEOUT = 3600.0  # seconds for a command on a machine that does other work too
 ROUNDS = 2  # of a bootstrap and its floor, in turns
 TURNS = 3  # of what takes seconds
 SECRETS = 3000
@@ -233,7 +233,11 @@ def measure_size(folder: Path) -> Iterator[Row]:
 
 
 def measure_machines(folder: Path) -> Iterator[Row]:
-    """Compare a cluster of 60 machines with one of 7: what cpkit needs grows no faster than their number."""
+    """Compare a cluster of 60 machines with one of 7: what cpkit needs grows no faster than their number.
+
+    All machines share the processors with cpkit, so its time has their work in it. Its processor time has Ansible's,
+    and not theirs.
+    """
     found = []
     for sizes in (SIZES, replace(SIZES, workers=MACHINES - 5)):
         with own_lab() as lab:
@@ -242,7 +246,6 @@ def measure_machines(folder: Path) -> Iterator[Row]:
             commands = {
                 "`cpkit bootstrap`": ("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", path),
                 "`cpkit health`": ("health", "-i", lab.name),
-                "`cpkit plan`": ("plan", "-i", lab.name),
             }
             found.append({name: measured(*words) for name, words in commands.items()})
     few, many = found

@@ -38,6 +38,7 @@ T = TypeVar("T")
 N = TypeVar("N", bound="Node | ExternalMember")
 SSH_PORT = 22
 MAX_JUMPS = 8
+CONNECT_TIMEOUT = 10.0  # seconds for a machine to greet
 DIAL_TIMEOUT = 4.0  # seconds, longer than the first two retransmissions of a lost SYN; a busy machine accepts at once
 # -k ignores an earlier password, so that sudo always asks for one or never does. Its messages must not be translated.
 SUDO = ("env", "LC_ALL=C", "sudo", "-k")
@@ -239,13 +240,13 @@ def ansible_variables(target: "SshTarget") -> dict[str, str]:
     """What has Ansible call ssh and sudo as cpkit does."""
     last = route(target)[-1]
     last.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    words = shlex.join(last.ssh()[1:-1])
+    words = shlex.join([*last.ssh()[1:-1], *_options(f"ConnectTimeout={CONNECT_TIMEOUT:.0f}")])
     # Ansible needs no sudo for root, which it has to know by name.
     own = {"ansible_ssh_args": words, "ansible_become_method": "cpkit_sudo", "ansible_user": last.user}
     return own | {"ansible_ssh_common_args": "", "ansible_ssh_extra_args": ""}
 
 
-def connect(node: "Node", *, timeout: float = 10.0) -> "Connection":
+def connect(node: "Node", *, timeout: float = CONNECT_TIMEOUT) -> "Connection":
     """Connect to a node; it has this time for the whole greeting, and so has each of its jump hosts."""
     try:
         *jumps, last = route(node.ssh)

@@ -1,6 +1,6 @@
 """Run playbooks within a run."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
@@ -9,7 +9,9 @@ from cpkit.change.rolling import Turn
 from cpkit.errors import CpkitError, Exit, Locked, Refused, Unreachable
 from cpkit.inventory.spec import Cluster, Node
 from cpkit.run import Listener, Run, Step, step_reporter
-from cpkit.ssh import connect
+from cpkit.ssh import connect, fan_out
+
+REACH_TIMEOUT = 120.0  # seconds for all machines together; each gives up sooner
 
 
 @dataclass(frozen=True)
@@ -90,8 +92,11 @@ def apply_roles(plays: Plays, play: ansible.Play) -> ansible.Outcome:
             left = workers if error.node in workers else balancers if len(balancers) > 1 else {}
             if error.node in left and _is_lost(left[error.node], error):
                 del left[error.node]
-                lost.add(error.node)
-                plays.listener.say(f"{error}; continuing without it")
+                # With a rack or a switch many go at once, and the roles would begin again for each.
+                for name, why in {error.node: error, **_unreachable([*workers.values()])}.items():
+                    workers.pop(name, None)
+                    lost.add(name)
+                    plays.listener.say(f"{why}; continuing without it")
                 continue
             if not play.check:
                 plays.release_lock(play)
@@ -100,10 +105,13 @@ def apply_roles(plays: Plays, play: ansible.Play) -> ansible.Outcome:
 
 def _is_lost(node: Node, error: CpkitError) -> bool:
     """Whether a node is unreachable; one that loses its power in the middle of a task only fails that task."""
-    if error.code == Exit.UNKNOWN:
-        return True
-    try:
+    return error.code == Exit.UNKNOWN or bool(_unreachable([node]))
+
+
+def _unreachable(nodes: Sequence[Node]) -> dict[str, Unreachable]:
+    def reach(node: Node) -> None:
         with connect(node):
-            return False
-    except Unreachable:
-        return True
+            pass
+
+    found = fan_out(nodes, reach, deadline=REACH_TIMEOUT)
+    return {name: error for name, error in found.items() if isinstance(error, Unreachable)}

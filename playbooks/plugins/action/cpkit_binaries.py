@@ -7,7 +7,7 @@ from typing import Any
 from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
-from cpkit.binaries.cache import ARCHITECTURES, OWN_IMAGES, Binary, Cache, host_arch
+from cpkit.binaries.cache import ARCHITECTURES, COREDNS, ETCD, OWN_IMAGES, Binary, Cache, host_arch
 from cpkit.binaries.fetch import Registries, by_name, cluster_targets, fetch, image_targets, runtime_targets
 from cpkit.errors import CpkitError
 from cpkit.paths import cache_dir
@@ -19,6 +19,8 @@ def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any
     kubernetes, etcd = Version.parse(arguments["kubernetes"]), Version.parse(arguments["etcd"])
     targets = [*cluster_targets(kubernetes, etcd, arch), *image_targets(arguments.get("images", ()), arch)]
     targets += runtime_targets(kubernetes, arch) if arguments.get("runtime") else ()
+    if "worker" in variables.get("group_names", ()):
+        targets = [target for target in targets if target.product not in {ETCD, COREDNS}]
     if arch != host_arch():
         registries = Registries(variables["containerd_registry_cas"], variables["containerd_registry_logins"])
         return by_name(fetch(target, source=variables["artifacts_source"], registries=registries) for target in targets)

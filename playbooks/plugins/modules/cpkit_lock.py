@@ -76,6 +76,10 @@ own_runtime:
   description: Whether the node has cpkit's containerd.
   type: bool
   returned: when not released
+programs:
+  description: Those that the node's system has of containerd, runc, nft and the CNI plugin ptp.
+  type: list
+  returned: when not released
 registry_files:
   description: The files that cpkit has written for registries.
   type: list
@@ -97,6 +101,7 @@ resolv_conf:
 import json
 import os
 import re
+import shutil
 import tempfile
 import time
 from pathlib import Path
@@ -122,6 +127,8 @@ KUBELET = Path("/opt/cpkit/kubelet/current")
 KUBELET_CERTIFICATE = Path("/etc/kubernetes/pki/kubelet.crt")
 KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
 RUNTIME = Path("/opt/cpkit/containerd/current")
+PROGRAMS = ("containerd", "runc", "nft", "ptp")
+PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin:/usr/lib/cni"
 REGISTRIES, LOGINS = Path("/etc/containerd/certs.d"), Path("/etc/cpkit/registry-logins.json")
 API_SERVER = Path("/etc/systemd/system/kube-apiserver.service")
 
@@ -247,6 +254,7 @@ def main() -> None:
         kubelet=str(KUBELET.readlink()) if KUBELET.is_symlink() else "",
         runs_pods=KUBELET_UNIT.is_file(),
         own_runtime=RUNTIME.is_symlink(),
+        programs=[name for name in PROGRAMS if shutil.which(name, path=PATH)],
         registry_files=registry_files(),
         machine=os.uname().machine,
         no_proxy=no_proxy(),

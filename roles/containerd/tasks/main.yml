@@ -1,11 +1,4 @@
 ---
-- name: Look for the programs that come with the system
-  ansible.builtin.find:
-    paths: [/usr/sbin, /usr/bin, /sbin, /bin, /usr/local/sbin, /usr/local/bin, "{{ containerd__system_plugins }}"]
-    patterns: "{{ containerd__programs.keys() | list }}"
-    file_type: any
-  register: containerd__found
-
 - name: Install what is missing
   ansible.builtin.include_role:
     name: node

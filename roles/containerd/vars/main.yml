@@ -5,10 +5,7 @@ containerd__system_programs:
   containerd: containerd
   runc: runc
   ptp: containernetworking-plugins
-containerd__missing: >-
-  {{ containerd__programs.keys() | difference(containerd__found.files | map(attribute='path') | map('basename'))
-     | map('extract', containerd__programs) | list }}
-containerd__system_plugins: /usr/lib/cni
+containerd__missing: "{{ containerd__programs | difference(lock__node.programs) | map('extract', containerd__programs) | list }}"
 containerd__files: "{{ containerd__settings + (containerd__own if cluster__own_runtime else []) + containerd__registries }}"
 containerd__settings:
   - path: /etc/containerd/config.toml
