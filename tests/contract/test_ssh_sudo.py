@@ -96,12 +96,14 @@ prompt=$4
 shift 4
 exec sudo -H -S -p "[sudo: $prompt] Password: " "$@"
 """
+BUSY = '#!/bin/sh\nsleep 14\nexec sudo "$@"\n'  # Ansible by itself gives up after 12 seconds
 
 
-@pytest.mark.parametrize("program", ["sudo", "sudo-rs"])
+@pytest.mark.parametrize("program", ["sudo", "sudo-rs", "busy"])
 def test_ansible_becomes_root_whichever_sudo_asks(server: Sshd, tmp_path: Path, program: str) -> None:
-    (server.root / "sudo-rs").write_text(SUDO_RS)
-    (server.root / "sudo-rs").chmod(0o755)
+    for name, script in {"sudo-rs": SUDO_RS, "busy": BUSY}.items():
+        (server.root / name).write_text(script)
+        (server.root / name).chmod(0o755)
     node = server.node(user="asked")
     variables = {
         "cluster_name": "test",
