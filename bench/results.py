@@ -47,7 +47,7 @@ class Row:
             compared = f"{self.peer}: {_number(self.peer_value)} {self.unit}".rstrip() + ratio
         if self.bound is not None:
             unit = "times that" if self.of_peer else self.unit
-            bound = f"at {'least' if self.is_rate else 'most'} {self.bound:g} {unit}".rstrip()
+            bound = f"at {'least' if self.is_rate else 'most'} {self.bound:.3g} {unit}".rstrip()
             bound = bound if self.met else f"**not met:** {bound}"
         measured = f"{_number(self.value)} {self.unit}".rstrip()
         return f"| {self.what} | {measured} | {compared} | {bound} |"

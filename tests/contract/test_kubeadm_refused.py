@@ -35,7 +35,7 @@ REFUSED = (
 )
 WORKS = {
     *("health", "certs", "rotate-certs", "kubeconfig", "gate", "inventory", "unlock"),
-    *("upgrade plan", "upgrade rolling", "restore etcd"),
+    *("upgrade plan", "upgrade rolling", "restore etcd", "artifacts fetch", "artifacts export"),
     *(f"runs {name}" for name in ("list", "show", "report")),
     *(f"backup {name}" for name in ("etcd", "list", "show", "verify", "open", "prune", "delete")),
     *(f"etcd {name}" for name in ("members", "alarms", "defrag", "compact", "recover-space", "move-leader", "recover")),
