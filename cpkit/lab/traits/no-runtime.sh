@@ -1,4 +1,3 @@
-# It has no containerd, no runc, no plugins for networks, and no iptables.
+# It has no containerd, no runc and no plugins for networks.
 # Met on every minimal installation; the lab's image has them for kubeadm and for earlier releases.
-rm -f /usr/bin/containerd* /usr/bin/ctr /usr/bin/runc /usr/sbin/runc /usr/sbin/iptables* /usr/sbin/ip6tables*
-rm -rf /usr/lib/cni /usr/lib/systemd/system/containerd.service /lib/systemd/system/containerd.service
+rm -rf /usr/bin/containerd* /usr/bin/ctr /usr/bin/runc /usr/sbin/runc /usr/lib/cni /lib/systemd/system/containerd.service

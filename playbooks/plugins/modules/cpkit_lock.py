@@ -77,7 +77,7 @@ own_runtime:
   type: bool
   returned: when not released
 programs:
-  description: Those that the node's system has of containerd, runc, nft and the CNI plugin ptp.
+  description: Those that the node's system has of containerd, runc, nft, iptables and the CNI plugin ptp.
   type: list
   returned: when not released
 registry_files:
@@ -127,7 +127,7 @@ KUBELET = Path("/opt/cpkit/kubelet/current")
 KUBELET_CERTIFICATE = Path("/etc/kubernetes/pki/kubelet.crt")
 KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
 RUNTIME = Path("/opt/cpkit/containerd/current")
-PROGRAMS = ("containerd", "runc", "nft", "ptp")
+PROGRAMS = ("containerd", "runc", "nft", "iptables", "ptp")
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin:/usr/lib/cni"
 REGISTRIES, LOGINS = Path("/etc/containerd/certs.d"), Path("/etc/cpkit/registry-logins.json")
 API_SERVER = Path("/etc/systemd/system/kube-apiserver.service")

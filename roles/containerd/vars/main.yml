@@ -1,6 +1,9 @@
 ---
 # Programs, and the packages that have them.
-containerd__programs: "{{ {'nft': 'nftables'} | combine({} if cluster__own_runtime else containerd__system_programs) }}"
+containerd__programs: "{{ containerd__filters | combine({} if cluster__own_runtime else containerd__system_programs) }}"
+containerd__filters:
+  nft: nftables
+  iptables: iptables # flannel writes no rule with it, and does not start without
 containerd__system_programs:
   containerd: containerd
   runc: runc
