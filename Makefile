@@ -2,7 +2,8 @@
 # make test   what is checked before anything lands: lint, unit, contract, and one cluster taken through every command
 # make test-long   the roles by Molecule, and the operations that take minutes each: CAs, encryption keys, nodes that come and go, renewals, settings, all minors,
 #                  five nodes, the loss of all or most of them, and Kubernetes' own tests of the network
-# make conformance   Kubernetes' own conformance suite, against the lab of make demo; writes docs/conformance.md
+# make conformance   Kubernetes' own conformance suite and its tests of NetworkPolicy, against the lab of make demo;
+#                    writes docs/conformance.md. make certification: one spec at a time, for hours
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
 # make versions   which versions are newer than those in cpkit/versions.yml; needs Go
 # make clean  take the labs down and remove what make built
@@ -17,7 +18,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # Where it is set, every call of cpkit compiles cpkit anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test lint unit contract molecule e2e conformance bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions
+.PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions
 
 setup: system $(VENV)/.installed
 
@@ -78,6 +79,10 @@ test-long: lint upgrade-artifacts
 
 conformance: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write
+	$(BIN)/python -m tests.conformance $(LAB) --write --suite NetworkPolicy --at-once 2
+
+certification: demo
+	$(BIN)/python -m tests.conformance $(LAB) --write --at-once 1 --minutes 360 --keep dist/certification
 
 # Stubs of 1.62 are the last that run with every protobuf from 4.25 on; it needs a Python before 3.13.
 etcd-stubs:

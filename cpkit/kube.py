@@ -18,6 +18,7 @@ from ruamel.yaml.scalarstring import DoubleQuotedScalarString
 from cpkit.availability import Monitor
 from cpkit.errors import CpkitError, Unreachable, UsageError
 from cpkit.inventory.spec import Cluster, Endpoint, Node, parse_endpoint
+from cpkit.inventory.trust import Issuer
 from cpkit.pki.certificates import load_pair
 from cpkit.ssh import LARGEST_OUTPUT, Completed, connect, first_answer, read_files
 
@@ -164,14 +165,16 @@ def monitor_api(cluster: Cluster, *, nodes: bool = False) -> Monitor:
 
 KUBECONFIG_LISTS = ("clusters", "users", "contexts")
 OWN_SERVER = re.compile(r"server: https://(127\.0\.0\.1|localhost):\d+")  # as kubespray has it on the nodes
+PEOPLE = "oidc"  # ends the name of their user and context
+SCOPE_OF_CLAIM = {"email": "email", "preferred_username": "profile", "name": "profile"}  # as OIDC has them
 OTHER_FILE = "Name another file with --kubeconfig."
 
 
-def default_kubeconfig_path(cluster: str) -> Path:
-    return Path.home() / ".kube" / f"{cluster}.conf"
+def default_kubeconfig_path(context: str) -> Path:
+    return Path.home() / ".kube" / f"{context}.conf"
 
 
-def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool) -> None:
+def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool, user: str = "admin") -> None:
     """Refuse a path that cannot be written, or where a kubeconfig would replace entries of other clusters."""
     path = path.resolve()
     if path.is_dir():
@@ -186,7 +189,7 @@ def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool) -> None:
     except (OSError, ValueError) as error:
         raise UsageError(f"{path} already exists and cannot be read: {error}", hint=OTHER_FILE) from error
     names = {str(entry["name"]) for key in KUBECONFIG_LISTS for entry in body.get(key) or []}
-    others = sorted(names - {cluster, f"{cluster}-admin"})
+    others = sorted(names - {cluster, f"{cluster}-{user}"})
     if not merge and others:
         text = f"{path} already exists, with other clusters or users: {', '.join(others)}"
         raise UsageError(text, hint="Pass --merge to keep them, or name another file.")
@@ -200,24 +203,54 @@ def write_kubeconfig(cluster: Cluster, path: Path, *, merge: bool) -> None:
     save_kubeconfig(path, admin, cluster.name, merge=merge)
 
 
-def save_kubeconfig(path: Path, admin: str, cluster: str, *, merge: bool) -> None:
-    """Write admin.conf under the cluster's own names, with mode 0600 from its first byte.
+def write_login(cluster: Cluster, issuer: Issuer, scopes: Sequence[str], path: Path, *, merge: bool) -> None:
+    """Write a kubeconfig without a secret, with which kubelogin gets people their tokens."""
+    flags = [f"--oidc-issuer-url={issuer.url}", f"--oidc-client-id={issuer.audiences[0]}"]
+    needed = [SCOPE_OF_CLAIM[issuer.name_claim]] if issuer.name_claim in SCOPE_OF_CLAIM else []
+    flags += [f"--oidc-extra-scope={scope}" for scope in dict.fromkeys((*needed, *scopes))]
+    flags += [f"--certificate-authority-data={_base64(issuer.authority)}"] if issuer.authority else []
+    plugin = {
+        "apiVersion": "client.authentication.k8s.io/v1",
+        "command": "kubectl",
+        "args": ["oidc-login", "get-token", *flags],
+        "interactiveMode": "IfAvailable",
+    }
+    server = {"server": f"https://{cluster.endpoint}"}
+    server["certificate-authority-data"] = _base64(read_from_any(cluster, CA_FILE))
+    entries: dict[str, dict[str, Any]] = {
+        "clusters": {"cluster": server},
+        "users": {"user": {"exec": plugin}},
+        "contexts": {},
+    }
+    lists = {key: [{"name": "", **entry}] for key, entry in entries.items()}
+    stream = io.StringIO()
+    _yaml().dump({"apiVersion": "v1", "kind": "Config", **lists}, stream)
+    save_kubeconfig(path, stream.getvalue(), cluster.name, merge=merge, user=PEOPLE)
+
+
+def _base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def save_kubeconfig(path: Path, text: str, cluster: str, *, merge: bool, user: str = "admin") -> None:
+    """Write a kubeconfig under the cluster's own names, with mode 0600 from its first byte.
 
     With `merge`, entries of other clusters stay. A symbolic link stays one.
     """
     path = path.resolve()
     # To kubectl, which reads YAML 1.1, no, on and yes are booleans without quotes.
-    name, user = DoubleQuotedScalarString(cluster), DoubleQuotedScalarString(f"{cluster}-admin")
-    body = _parse(admin, Path("admin.conf"))
-    body["clusters"][0]["name"], body["users"][0]["name"] = name, user
-    body["contexts"][0] |= {"name": name, "context": {"cluster": name, "user": user}}
-    body["current-context"] = name
+    name, login = DoubleQuotedScalarString(cluster), DoubleQuotedScalarString(f"{cluster}-{user}")
+    context = name if user == "admin" else DoubleQuotedScalarString(login)
+    body = _parse(text, Path("admin.conf"))
+    body["clusters"][0]["name"], body["users"][0]["name"] = name, login
+    body["contexts"][0] |= {"name": context, "context": {"cluster": name, "user": login}}
+    body["current-context"] = context
     if merge and path.exists():
         old = _parse(path.read_text(), path)
         for key in KUBECONFIG_LISTS:
             new = body[key][0]["name"]
             old[key] = [entry for entry in old.get(key) or [] if entry["name"] != new] + body[key]
-        body = {"apiVersion": "v1", "kind": "Config"} | old | {"current-context": name}
+        body = {"apiVersion": "v1", "kind": "Config"} | old | {"current-context": context}
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -15,13 +15,14 @@ def quote(word: str) -> str:
 
 
 def write_flags(flags: Mapping[str, object]) -> str:
-    """Flags as the lines of a command, in order."""
-    return " \\\n".join(f"  {quote(f'--{name}={value}')}" for name, value in sorted(flags.items()))
+    """Flags as the lines of a command, in order; one with a list is given once for each of its values."""
+    values = {name: value if isinstance(value, list) else [value] for name, value in sorted(flags.items())}
+    return " \\\n".join(f"  {quote(f'--{name}={value}')}" for name, each in values.items() for value in each)
 
 
 def read_flags(unit: str) -> dict[str, str]:
-    """The flags in a unit, as the program gets them."""
+    """The flags in a unit, as the program gets them; of one that is given several times, the first."""
     return {
         name or bare: re.sub(r"\\(.)|%(%)|\$(\$)", lambda found: "".join(filter(None, found.groups())), quoted) or value
-        for name, quoted, bare, value in _FLAG.findall(unit)
+        for name, quoted, bare, value in reversed(_FLAG.findall(unit))
     }

@@ -47,11 +47,16 @@ class Minor:
 
     kubernetes: Version
     floor: Version
-    etcd: Version
+    etcds: tuple[tuple[Version, Version], ...]
     etcd_floor: Version
     containerd: Version
     containerd_tested: Version
     containerd_floor: Version
+
+    @property
+    def etcd(self) -> Version:
+        """The etcd of its newest patch."""
+        return max(self.etcds)[1]
 
 
 @dataclass(frozen=True)
@@ -60,11 +65,13 @@ class VersionTable:
 
     minors: dict[str, Minor]
     default: str
+    unnamed: Version
     runc: Version
     cni: Version
     flannel: Version
     coredns: Version
     pause: Version
+    metrics_server: Version
     agnhost: Version
 
     def minor(self, version: Version) -> Minor:
@@ -76,6 +83,10 @@ class VersionTable:
         if version < row.floor:
             raise UsageError(f"Kubernetes {version} is older than the oldest supported patch {row.floor}")
         return row
+
+    def etcd(self, kubernetes: Version) -> Version:
+        """The etcd that comes with a version of Kubernetes."""
+        return max(pair for pair in self.minor(kubernetes).etcds if pair[0] <= kubernetes)[1]
 
     def meant(self, text: str = "") -> Version:
         """The version a text means: a minor alone stands for its patch in the table, nothing for the default minor.
@@ -94,9 +105,9 @@ class VersionTable:
 def version_table() -> VersionTable:
     """The supported versions as shipped with cpkit."""
     raw = YAML(typ="safe").load(Path(__file__).with_name("versions.yml"))
-    minors = {
-        series: Minor(**{key: Version.parse(str(value)) for key, value in row.items()})
-        for series, row in raw["minors"].items()
-    }
+    minors = {}
+    for series, row in raw["minors"].items():
+        etcds = tuple((Version.parse(first), Version.parse(etcd)) for first, etcd in row.pop("etcds").items())
+        minors[series] = Minor(etcds=etcds, **{key: Version.parse(text) for key, text in row.items()})
     beside = {name: Version.parse(text) for name, text in raw.items() if name not in {"minors", "default"}}
     return VersionTable(minors=minors, default=raw["default"], **beside)

@@ -65,11 +65,15 @@
     - lock
     - role: containerd
       when: not cluster__without_kubelet
+    - role: network_policy
+      when: not cluster__without_kubelet
     - role: kubelet
       when: not cluster__without_kubelet
     - role: kube_proxy
       when: not cluster__without_kubelet
     - role: pod_network
+      when: not cluster__without_kubelet
+    - role: metrics_relay
       when: not cluster__without_kubelet
     - kube_apiserver
     - kube_controller_manager

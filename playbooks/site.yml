@@ -47,9 +47,11 @@
       when: cluster__without_kubelet
   roles:
     - containerd
+    - network_policy
     - kubelet
     - kube_proxy
     - pod_network
+    - metrics_relay
 
 - name: Label the control plane's Nodes
   hosts: control_plane

@@ -29,4 +29,4 @@
     - name: Start the kubelet and what it needs
       ansible.builtin.include_role:
         name: "{{ item }}"
-      loop: [containerd, kubelet, kube_proxy, pod_network]
+      loop: [containerd, network_policy, kubelet, kube_proxy, pod_network, metrics_relay]

@@ -6,7 +6,7 @@ import tempfile
 
 from cpkit.binaries.build import MODULES
 from cpkit.binaries.cache import PAUSE
-from cpkit.binaries.fetch import cluster_targets, runtime_targets
+from cpkit.binaries.fetch import Extras, node_targets
 from cpkit.versions import Version, version_table
 
 
@@ -20,9 +20,7 @@ def released(module: str) -> list[Version]:
 def main() -> None:
     """Print a line for each version in the table: its newest patch, and a minor that the table lacks."""
     rows = version_table().minors.values()
-    targets = {
-        each for row in rows for each in (*cluster_targets(row.kubernetes, row.etcd), *runtime_targets(row.kubernetes))
-    }
+    targets = {each for row in rows for each in node_targets(row.kubernetes, row.etcd, Extras(metrics=True))}
     for product in sorted({each.product for each in targets} - {PAUSE}, key=lambda each: each.name):
         ours, theirs = sorted(each.version for each in targets if each.product is product), released(MODULES[product])
         for version in ours:

@@ -19,6 +19,7 @@ from cpkit.binaries.cache import (
     ETCD,
     FLANNEL,
     KUBERNETES,
+    METRICS_SERVER,
     PAUSE,
     RUNC,
     Origin,
@@ -51,6 +52,7 @@ MODULES = {
     CNI: "github.com/containernetworking/plugins",
     FLANNEL: "github.com/flannel-io/flannel",
     COREDNS: "github.com/coredns/coredns",
+    METRICS_SERVER: "sigs.k8s.io/metrics-server",
 }
 CNI_FOLDERS = {"bandwidth": "meta", "portmap": "meta", "host-local": "ipam"}  # of the others: main
 # Debug information would be stripped anyway.
@@ -283,6 +285,11 @@ def _compile_coredns(compiler: Compiler, target: Target, staging: Path, _source:
     _compile_image(compiler, target, staging, ".")
 
 
+def _compile_metrics_server(compiler: Compiler, target: Target, staging: Path, _source: Path) -> None:
+    compiler.run("mod", "edit", f"-require={MODULES[METRICS_SERVER]}@v{target.version}")
+    _compile_image(compiler, target, staging, f"{MODULES[METRICS_SERVER]}/cmd/metrics-server")
+
+
 def _compile_pause(compiler: Compiler, target: Target, staging: Path, _source: Path) -> None:
     """Build a program that does what Kubernetes' own pause does, as an image."""
     _write_main(compiler, "pause")
@@ -331,6 +338,7 @@ COMPILE = {
     FLANNEL: _compile_flannel,
     COREDNS: _compile_coredns,
     PAUSE: _compile_pause,
+    METRICS_SERVER: _compile_metrics_server,
     AGNHOST: _compile_agnhost,
     CONFORMANCE: _compile_conformance,
 }

@@ -41,6 +41,7 @@ FLANNEL = Product("flannel", "flannel", {"flannel": ("flanneld",)})
 # Container images, as archives that `ctr images import` reads.
 COREDNS = Product("coredns", "CoreDNS", {"coredns": ("coredns.tar",)})
 PAUSE = Product("pause", "the pause image", {"pause": ("pause.tar",)})
+METRICS_SERVER = Product("metrics-server", "metrics-server", {"metrics-server": ("metrics-server.tar",)})
 AGNHOST = Product("agnhost", "agnhost", {"agnhost": ("agnhost.tar",)})  # for labs alone
 # Kubernetes' end-to-end tests, and the programs in the images that they run.
 CONFORMANCE = Product(
@@ -48,7 +49,7 @@ CONFORMANCE = Product(
     "the conformance suite",
     {"suite": ("e2e.test", "ginkgo"), "images": ("agnhost", "nonewprivs", "sample-apiserver")},
 )
-PRODUCTS = (KUBERNETES, ETCD, CONTAINERD, RUNC, CNI, FLANNEL, COREDNS, PAUSE, AGNHOST, CONFORMANCE)
+PRODUCTS = (KUBERNETES, ETCD, CONTAINERD, RUNC, CNI, FLANNEL, COREDNS, PAUSE, METRICS_SERVER, AGNHOST, CONFORMANCE)
 
 
 @dataclass(frozen=True)

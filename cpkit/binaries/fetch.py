@@ -24,6 +24,7 @@ from cpkit.binaries.cache import (
     ETCD,
     FLANNEL,
     KUBERNETES,
+    METRICS_SERVER,
     PAUSE,
     RUNC,
     Binary,
@@ -114,6 +115,25 @@ def cluster_targets(kubernetes: Version, etcd: Version, arch: str = "") -> tuple
         Target(FLANNEL, table.flannel, arch),
         Target(COREDNS, table.coredns, arch),
         Target(PAUSE, table.pause, arch),
+    )
+
+
+@dataclass(frozen=True)
+class Extras:
+    """What an inventory asks for beside the parts of every cluster."""
+
+    runtime: bool = True
+    metrics: bool = False
+    images: Sequence[str] = ()
+
+
+def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str = "") -> tuple[Target, ...]:
+    """All that the nodes of a cluster need."""
+    return (
+        *cluster_targets(kubernetes, etcd, arch),
+        *(runtime_targets(kubernetes, arch) if extras.runtime else ()),
+        *([Target(METRICS_SERVER, version_table().metrics_server, arch or host_arch())] if extras.metrics else ()),
+        *image_targets(extras.images, arch),
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, PAUSE, Files, OwnImage, Target
+from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, METRICS_SERVER, PAUSE, Files, OwnImage, Target
 from cpkit.errors import CpkitError
 
 OCI = "application/vnd.oci.image"
@@ -64,6 +64,7 @@ def image_of(target: Target) -> Image | None:
     return {
         COREDNS: Image("registry.k8s.io", "coredns/coredns", f"v{version}"),
         PAUSE: Image("registry.k8s.io", "pause", str(version)),
+        METRICS_SERVER: Image("registry.k8s.io", "metrics-server/metrics-server", f"v{version}"),
         AGNHOST: Image("registry.k8s.io", "e2e-test-images/agnhost", str(version)),
         FLANNEL: Image("ghcr.io", "flannel-io/flannel", f"v{version}"),
     }.get(target.product)

@@ -5,10 +5,11 @@ import subprocess
 from collections.abc import Iterator, Mapping
 
 from cpkit.binaries.cache import Binary
-from cpkit.binaries.fetch import Registries, by_name, cluster_targets, fetch, image_targets, runtime_targets
+from cpkit.binaries.cache import Target as Fetchable
+from cpkit.binaries.fetch import Extras, Registries, by_name, fetch, node_targets
 from cpkit.change.components import Target
 from cpkit.change.refusals import Refusal
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.spec import Cluster, ClusterSpec
 from cpkit.run import Listener
 
 FLAGS_TIMEOUT = 20.0  # seconds a binary may take to read its flags
@@ -52,14 +53,18 @@ def _error_line(text: str) -> str:
     return next((line for line in lines if line.startswith(words)), lines[-1] if lines else "no reason given")
 
 
+def wanted_binaries(spec: ClusterSpec, target: Target | None = None) -> tuple[Fetchable, ...]:
+    """What the nodes need for the inventory's versions, or for those of a target."""
+    versions, own = target or Target(spec.kubernetes, spec.etcd), spec.cluster_layout == "cpkit"
+    extras = Extras(spec.own_runtime, own and spec.cluster_metrics_server, spec.containerd_images if own else ())
+    return node_targets(versions.kubernetes, versions.etcd, extras)
+
+
 def fetch_binaries(cluster: Cluster, listener: Listener, target: Target | None = None) -> dict[str, Binary]:
-    """Have in the cache what the nodes need for the inventory's versions, or for those of a target."""
+    """Have all of that in the cache."""
     spec = cluster.spec
-    versions = target or Target(spec.kubernetes, spec.etcd)
-    wanted = [*cluster_targets(versions.kubernetes, versions.etcd)]
-    wanted += image_targets(spec.containerd_images) if spec.cluster_layout == "cpkit" else ()
-    wanted += runtime_targets(versions.kubernetes) if spec.own_runtime else ()
     registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
     return by_name(
-        fetch(each, source=spec.artifacts_source, progress=listener, registries=registries) for each in wanted
+        fetch(each, source=spec.artifacts_source, progress=listener, registries=registries)
+        for each in wanted_binaries(spec, target)
     )

@@ -7,9 +7,9 @@ from cpkit.change.components import KUBERNETES
 from cpkit.change.kubelets import RELAX_BUDGET, UNITS, HeldPod, Pod, read_held_pods, read_pods, runs_pods
 from cpkit.errors import Refused, Unreachable
 from cpkit.health.quorum import join
-from cpkit.health.runtime import node_runtimes, other_provider, too_old
+from cpkit.health.runtime import kept_runtimes, other_provider
 from cpkit.inventory.spec import Cluster
-from cpkit.snapshot.model import Host, Snapshot
+from cpkit.snapshot.model import Host, Runtime, Snapshot
 from cpkit.versions import Version
 
 
@@ -96,12 +96,11 @@ def refuse_version_changes(snapshot: Snapshot) -> Iterator[Refusal]:
 
 def refuse_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Refusal]:
     """Nodes whose containerd can be neither replaced nor kept for a version of Kubernetes."""
-    plan, versions = snapshot.plan, node_runtimes(snapshot)
-    for name in snapshot.kubelets:
-        host = snapshot.nodes[name].host
-        found = [*other_provider(host.runtime, own=plan.own_runtime)] if host else []
-        found += () if plan.own_runtime else too_old(versions.get(name), kubernetes, layout=plan.layout)
-        yield from (Refusal("runtime", each.text, each.hint, name) for each in found if each.level == "fail")
+    found = [*kept_runtimes(snapshot, kubernetes)]
+    for name, facts in snapshot.kubelets.items():
+        runtime = facts.host.runtime if facts.host else Runtime()
+        found += [each._replace(node=name) for each in other_provider(runtime, own=snapshot.plan.own_runtime)]
+    yield from (Refusal("runtime", each.text, each.hint, each.node) for each in found if each.level == "fail")
 
 
 def format_refusals(refusals: Iterable[Refusal]) -> list[str]:

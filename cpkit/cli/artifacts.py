@@ -22,7 +22,7 @@ VersionsOption = Annotated[
     list[str], typer.Option("--version", help="Kubernetes version, as 1.36.3 or 1.36; may be repeated.")
 ]
 EtcdVersionOption = Annotated[
-    str, typer.Option("--etcd-version", help="etcd version.  [default: the one for the Kubernetes minor]")
+    str, typer.Option("--etcd-version", help="etcd version.  [default: the one that comes with Kubernetes]")
 ]
 SourceOption = Annotated[
     str,
@@ -59,7 +59,20 @@ def fetch(
 
     They come from the release site, or are built from Go modules where it is unreachable. Downloads resume.
     """
-    for entry in _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source):
+    from cpkit.binaries.fetch import NotThere
+    from cpkit.versions import version_table
+
+    wanted = Wanted(version, etcd_version, arch or "", only, image, inventory)
+    try:
+        entries = _fetch(wanted, source, older_source=True)
+    except NotThere as error:
+        if version or inventory:
+            raise
+        try:  # a bundle of an earlier release has the version that was the default then
+            entries = _fetch(replace(wanted, versions=[str(version_table().unnamed)]), source, older_source=True)
+        except NotThere:
+            raise error from None
+    for entry in entries:
         echo(f"{entry.target}: {len(entry.binaries)} binaries, {_size(entry.size)}, in {entry.directory}")
 
 
@@ -152,11 +165,13 @@ class Wanted:
     inventory: str
 
 
-def _fetch(wanted: Wanted, source: str) -> "list[Entry]":
-    from cpkit.binaries.fetch import OPEN, Registries, fetch, image_targets
+def _fetch(wanted: Wanted, source: str, *, older_source: bool = False) -> "list[Entry]":
+    """Fetch what is wanted; with `older_source`, a mirror may lack what earlier releases did not install."""
+    from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, RUNC
+    from cpkit.binaries.fetch import OPEN, NotThere, Registries, fetch, image_targets
     from cpkit.inventory.load import load_inventory
 
-    registries = OPEN
+    registries, entries = OPEN, []
     if wanted.inventory:
         spec = load_inventory(wanted.inventory).spec
         registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
@@ -170,11 +185,18 @@ def _fetch(wanted: Wanted, source: str) -> "list[Entry]":
     targets = [target for text in wanted.versions or [""] for target in _version_targets(text, wanted)]
     targets = [*images, *(target for target in targets if wanted.only in {None, target.product.name})]
     with run_view() as view:
-        return [fetch(each, source=source, progress=view, registries=registries) for each in dict.fromkeys(targets)]
+        for each in dict.fromkeys(targets):
+            try:
+                entries.append(fetch(each, source=source, progress=view, registries=registries))
+            except NotThere:
+                if not older_source or each.product not in {CONTAINERD, RUNC, CNI, METRICS_SERVER}:
+                    raise
+                view.say(f"Warning: the source lacks {each}. For clusters that use it, export a new bundle.")
+    return entries
 
 
 def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
-    from cpkit.binaries.fetch import cluster_targets, runtime_targets
+    from cpkit.binaries.fetch import Extras, node_targets
     from cpkit.versions import Version, version_table
 
     table = version_table()
@@ -183,11 +205,11 @@ def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
     else:
         kubernetes = table.meant(text)
         row = table.minor(kubernetes)
-        etcd = Version.parse(wanted.etcd) if wanted.etcd else row.etcd
+        etcd = Version.parse(wanted.etcd) if wanted.etcd else table.etcd(kubernetes)
         if wanted.only != "etcd" and etcd < row.etcd_floor:
             raise UsageError(f"etcd {etcd} is older than {row.etcd_floor}, the oldest for Kubernetes {row.kubernetes}")
-    runtime = runtime_targets(kubernetes, wanted.arch) if kubernetes.series in table.minors else ()
-    return (*cluster_targets(kubernetes, etcd, wanted.arch), *runtime)
+    supported = kubernetes.series in table.minors
+    return node_targets(kubernetes, etcd, Extras(runtime=supported, metrics=supported), wanted.arch)
 
 
 def _target_json(target: "Target") -> dict[str, Any]:

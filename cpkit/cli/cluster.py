@@ -36,6 +36,7 @@ from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from cpkit.change.preflight import PreflightReport
+    from cpkit.inventory.trust import Issuer
     from cpkit.operations.bootstrap import BootstrapOptions, BootstrapResult
     from cpkit.operations.reconfigure import ReconfigureResult
     from cpkit.operations.reset import ResetResult
@@ -292,13 +293,22 @@ kubeconfig_app = new_app()
 
 
 @kubeconfig_app.command(
-    epilog=examples("cpkit kubeconfig -i prod", "cpkit kubeconfig -i prod --kubeconfig ~/.kube/config --merge")
+    epilog=examples(
+        "cpkit kubeconfig -i prod",
+        "cpkit kubeconfig -i prod --kubeconfig ~/.kube/config --merge",
+        "cpkit kubeconfig -i prod --oidc --scope groups",
+    )
 )
 def kubeconfig(
     inventory: InventoryOption,
     *,
     kubeconfig: KubeconfigOption = None,
     merge: MergeOption = False,
+    oidc: Annotated[bool, typer.Option("--oidc", help="Write one for people, who log in with kubelogin.")] = False,
+    issuer: Annotated[str, typer.Option("--issuer", metavar="URL", help="With --oidc: which of several.")] = "",
+    scope: Annotated[
+        list[str] | None, typer.Option("--scope", help="With --oidc: a scope to ask for; may be repeated.")
+    ] = None,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
@@ -306,13 +316,32 @@ def kubeconfig(
 
     For another machine to work from, or after the certificate in your own kubeconfig has expired.
     """
-    from cpkit.kube import check_kubeconfig_path, default_kubeconfig_path, write_kubeconfig
+    from cpkit.kube import PEOPLE, check_kubeconfig_path, default_kubeconfig_path, write_kubeconfig, write_login
 
+    if not oidc and (issuer or scope):
+        raise UsageError("--issuer and --scope are for a kubeconfig of people", hint="Add --oidc.")
     cluster = load_cluster(inventory, ask_become_pass)
-    path = kubeconfig or default_kubeconfig_path(cluster.name)
-    check_kubeconfig_path(path, cluster.name, merge=merge)
-    write_kubeconfig(cluster, path, merge=merge)
-    print_result(output, f"Next:\n  export KUBECONFIG={path}\n  kubectl get nodes", kubeconfig=path)
+    path = kubeconfig or default_kubeconfig_path(f"{cluster.name}-{PEOPLE}" if oidc else cluster.name)
+    if oidc:
+        chosen = _choose_issuer(cluster.spec.login_issuers, issuer)
+        check_kubeconfig_path(path, cluster.name, merge=merge, user=PEOPLE)
+        write_login(cluster, chosen, scope or (), path, merge=merge)
+        then = "kubectl krew install oidc-login\n  kubectl auth whoami"
+    else:
+        check_kubeconfig_path(path, cluster.name, merge=merge)
+        write_kubeconfig(cluster, path, merge=merge)
+        then = "kubectl get nodes"
+    print_result(output, f"Next:\n  export KUBECONFIG={path}\n  {then}", kubeconfig=path)
+
+
+def _choose_issuer(issuers: "tuple[Issuer, ...]", url: str) -> "Issuer":
+    if not issuers:
+        raise UsageError("the inventory has no OIDC issuer", hint="Set kube_apiserver_authentication: docs/login.md")
+    found = [each for each in issuers if url in {"", each.url}]
+    if len(found) != 1:
+        text = f"{url} is no issuer of the inventory" if url else "the inventory has several issuers"
+        raise UsageError(text, hint=f"Name one with --issuer: {', '.join(each.url for each in issuers)}")
+    return found[0]
 
 
 plan_app = new_app()

@@ -92,7 +92,7 @@ def _summary(inventory: str, cluster: "Cluster", options: "UpgradeOptions", done
             f"It emulates {target.emulates} until you finalize it: cpkit upgrade finalize -i {quote(inventory)}"
         )
         lines.append(f"Until then it can be rolled back: cpkit upgrade rollback -i {quote(inventory)}")
-    default = version_table().minor(target.kubernetes).etcd
+    default = version_table().etcd(target.kubernetes)
     if target.verb == "Finalize" and target.etcd.minor < default.minor:
         again = f"cpkit upgrade rolling -i {quote(inventory)} --etcd-version {default}"
         lines.append(f"etcd is still {target.etcd}. To upgrade it: {again}")

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, most_common, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
-from cpkit.snapshot.model import Host, Lease, Snapshot
+from cpkit.snapshot.model import Host, IssuerAnswer, Lease, Snapshot
 
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 BUNDLES = ("/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/pki/front-proxy-ca.crt", "/etc/kubernetes/pki/etcd/ca.crt")
@@ -132,6 +132,25 @@ def encryption(snapshot: Snapshot) -> Iterator[Verdict]:
 def tokens(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers verify service-account tokens with the same key."""
     yield from _alike(snapshot, _only(("/etc/kubernetes/pki/sa.pub",)), "service-account key", level=fail)
+
+
+def issuer_problems(node: str, answers: Mapping[str, IssuerAnswer]) -> Iterator[Verdict]:
+    """What keeps people from logging in at a node's API server; a failure where the inventory is wrong."""
+    for url, answer in sorted(answers.items()):
+        text = f"the issuer {url} {answer.problem}"
+        if answer.wrong:
+            yield fail(text, "Correct its url or certificateAuthority in kube_apiserver_authentication.", node=node)
+        elif answer.problem:
+            yield warn(text, "Its users may not be able to log in until it does. The cluster works.", node=node)
+
+
+@check("api.issuers", own=True)
+def issuers(snapshot: Snapshot) -> Iterator[Verdict]:
+    """Every API server gets the keys of the OIDC issuers. No cluster depends on them, so this never fails."""
+    answers = {name: node.host.issuers for name, node in snapshot.control_plane.items() if node.host}
+    found = [each._replace(level="warn") for name in answers for each in issuer_problems(name, answers[name])]
+    asked = sorted({url for each in answers.values() for url in each})
+    yield from found or [ok(f"answering: {join(asked)}" if asked else "none was asked")]
 
 
 def _only(paths: tuple[str, ...]) -> Callable[[Host], Mapping[str, str]]:

@@ -3,10 +3,11 @@
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
-from cpkit.health.checks import NodeSeen, Verdict, fail, node_check, ok, unknown, warn
+from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
-from cpkit.snapshot.model import DroppedForwards
+from cpkit.snapshot.agent import POLICY_UNIT
+from cpkit.snapshot.model import DroppedForwards, Snapshot
 
 FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections
 DNS_HINT = "See: kubectl --namespace kube-system get pods --selector k8s-app=kube-dns"
@@ -64,6 +65,23 @@ def routes(seen: NodeSeen) -> Iterator[Verdict]:
         yield fail(f"{text}: Services or Pods are not reached from here", hint)
     else:
         yield ok("lead to Services and to Pods of other nodes")
+
+
+@check("node.policies", own=True)
+def policies(snapshot: Snapshot) -> Iterator[Verdict]:
+    """Every Node that answers enforces NetworkPolicies, if the inventory asks for it."""
+    found = []
+    for name, node in snapshot.kubelets.items() if snapshot.plan.network_policy else ():
+        host, logs = node.host, f"On {name}: journalctl -u {POLICY_UNIT}"
+        if host is None or not host.units:
+            continue
+        if POLICY_UNIT not in host.units:
+            found.append(warn("does not enforce NetworkPolicies yet", "Run cpkit reconfigure.", node=name))
+        elif host.policy_rules is False:
+            found.append(warn("NetworkPolicies are not enforced: it has no rules for them", logs, node=name))
+        elif not host.units[POLICY_UNIT].running:
+            found.append(warn(f"{POLICY_UNIT} does not run, so the rules do not follow the Pods", logs, node=name))
+    yield from found or [ok("enforced" if snapshot.plan.network_policy else "cpkit is not asked to enforce them")]
 
 
 @node_check("node.connections", scope="kubelet")

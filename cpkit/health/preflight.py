@@ -7,6 +7,7 @@ from ipaddress import ip_address, ip_interface
 
 from cpkit.binaries.cache import ARCHITECTURES
 from cpkit.health.checks import Finding, Level, Verdict, fail, ok, unknown, warn
+from cpkit.health.control_plane import issuer_problems
 from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
 from cpkit.health.quorum import join
@@ -208,6 +209,13 @@ def container_runtime(snapshot: PreflightSnapshot) -> Verdicts:
             found += () if spec.own_runtime else too_old(containerd_version(facts.containerd), spec.kubernetes)
             whose = "cpkit's containerd" if spec.own_runtime else f"the system's containerd {facts.containerd}".strip()
             yield from (each._replace(node=state.name) for each in found or [ok(whose)])
+
+
+def issuers_answer(snapshot: PreflightSnapshot) -> Verdicts:
+    """The control plane trusts the OIDC issuers as the inventory describes them."""
+    for state, facts in readable(snapshot, "control_plane"):
+        found = [*issuer_problems(state.name, facts.issuers)]
+        yield from found or [ok(f"answering: {join(sorted(facts.issuers)) or 'none was asked'}", node=state.name)]
 
 
 def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: MachineFacts) -> Iterator[tuple[str, str]]:
@@ -655,6 +663,7 @@ CHECKS: dict[str, Callable[[PreflightSnapshot], Verdicts]] = {
     "kubelet.runtime": container_runtime,
     "dns.upstream": dns_upstream,
     "pods.forwarded": pods_forwarded,
+    "api.issuers": issuers_answer,
     "names.unique": names_unique,
     "addresses.unique": addresses_unique,
     "ports.free": ports_free,

@@ -52,18 +52,23 @@ def outdated_runtimes(snapshot: Snapshot, kubernetes: Version) -> dict[str, Vers
     return {name: version for name, version in node_runtimes(snapshot).items() if version != wanted}
 
 
+def kept_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Verdict]:
+    """What a version of Kubernetes has against the containerds that are not cpkit's."""
+    for name, version in () if snapshot.plan.own_runtime else node_runtimes(snapshot).items():
+        yield from (each._replace(node=name) for each in too_old(version, kubernetes, layout=snapshot.plan.layout))
+
+
 @check("runtime.version")
 def runtimes(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every Node has cpkit's containerd, or one that is tested with its Kubernetes."""
     if snapshot.kube_nodes is None:
         yield unknown("no API server listed the Nodes", "See api.ready.")
         return
-    plan, kubernetes = snapshot.plan, Version.parse(snapshot.plan.kubernetes)
+    kubernetes = Version.parse(snapshot.plan.kubernetes)
     found = [
         warn(f"containerd {version} is not the one that cpkit installs", "Run cpkit reconfigure.", node=name)
         for name, version in outdated_runtimes(snapshot, kubernetes).items()
     ]
-    for name, version in () if plan.own_runtime else node_runtimes(snapshot).items():
-        # It runs, so this is no reason to call the cluster unhealthy.
-        found += [warn(each.text, each.hint, node=name) for each in too_old(version, kubernetes, layout=plan.layout)]
+    # They run, so this is no reason to call the cluster unhealthy.
+    found += [each._replace(level="warn") for each in kept_runtimes(snapshot, kubernetes)]
     yield from found or [ok("no Node has an outdated container runtime")]

@@ -74,6 +74,7 @@ _FORMS = {
     "kube_apiserver_extra_args": _FLAG,
     "kube_controller_manager_extra_args": _FLAG,
     "kube_scheduler_extra_args": _FLAG,
+    "kube_apiserver_earlier_issuers": "write each as its tokens have it, as https://kubernetes.default.svc",
     "containerd_registry_mirrors": "write registries and URLs, as docker.io: https://mirror.example.org",
     **dict.fromkeys(("containerd_registry_cas", "containerd_registry_logins"), "write a host, as example.org:5000"),
     "containerd_http_proxy": "write a URL without a password, as http://proxy.example.org:3128",

@@ -1,7 +1,6 @@
 """The variables of a cluster, validated."""
 
 import re
-import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -25,9 +24,12 @@ from pydantic import (
 
 from cpkit.binaries.images import Image
 from cpkit.errors import CpkitError
+from cpkit.inventory.trust import AUTHENTICATOR, Issuer, authenticator, authenticators, authority, public_key
 from cpkit.versions import Version, version_table
 
 MAX_PORT = 65535
+# What a new inventory switches on. One that does not name these keeps its cluster as it is.
+OF_NEW_CLUSTERS = dict.fromkeys(("cluster_network_policy", "cluster_metrics_server", "cluster_metrics_relay"), True)
 API_PORT = 6443
 STORES = "an absolute path, sftp://user@host/path or s3://bucket/prefix?endpoint=https://…&region=…"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.IGNORECASE)
@@ -181,19 +183,6 @@ def typed_fields(fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def authority(text: str) -> str:
-    """The certificates of one CA or more."""
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
-    except (ssl.SSLError, TypeError, ValueError):
-        raise ValueError(
-            "must be the text of a CA's certificate, as \"{{ lookup('file', '/path/ca.crt') }}\""
-        ) from None
-    if "PRIVATE KEY" in text:
-        raise ValueError("has a private key in it; nodes need the certificate alone")
-    return f"{text.strip()}\n"
-
-
 def login(fields: dict[str, str]) -> dict[str, str]:
     """A name and a password for a registry."""
     if fields.keys() != {"username", "password"} or not all(fields.values()) or ":" in fields["username"]:
@@ -244,9 +233,9 @@ class ClusterSpec(BaseModel):
             examples=["1.35"],
         ),
     ] = ""
-    cluster_etcd_version: Annotated[str, Field(description="etcd version; the table's own for the minor if empty.")] = (
-        ""
-    )
+    cluster_etcd_version: Annotated[
+        str, Field(description="etcd version; the one that comes with that of Kubernetes if empty.")
+    ] = ""
     cluster_external_etcd: Annotated[
         dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
         Field(
@@ -279,6 +268,16 @@ class ClusterSpec(BaseModel):
             description="Largest packet between Pods; VXLAN needs 50 bytes less than the machines' network takes.",
         ),
     ] = 1450
+    cluster_network_policy: Annotated[
+        bool, Field(description="Whether NetworkPolicies are enforced, where the Pod network is flannel.")
+    ] = False
+    cluster_metrics_server: Annotated[
+        bool, Field(description="Whether metrics-server runs, for kubectl top and autoscaling.")
+    ] = False
+    cluster_metrics_relay: Annotated[
+        bool,
+        Field(description="Whether Nodes pass on the metrics of their services to a Prometheus that may read them."),
+    ] = False
     cluster_dns_domain: Annotated[str, AfterValidator(dns_name), Field(description="DNS domain of the cluster.")] = (
         "cluster.local"
     )
@@ -340,6 +339,29 @@ class ClusterSpec(BaseModel):
         AfterValidator(audit_policy),
         Field(description="Audit policy (YAML text) to use instead of cpkit's own."),
     ] = ""
+    kube_apiserver_authentication: Annotated[
+        tuple[Annotated[dict[str, Any], AfterValidator(authenticator)], ...],
+        AfterValidator(authenticators),
+        Field(
+            description="OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes' "
+            "AuthenticationConfiguration.",
+            examples=[[AUTHENTICATOR]],
+        ),
+    ] = ()
+    kube_apiserver_earlier_issuers: Annotated[
+        tuple[Annotated[Line, Field(min_length=1)], ...],
+        Field(
+            description="More issuers whose tokens of service accounts are accepted.",
+            examples=[["https://kubernetes.default.svc"]],
+        ),
+    ] = ()
+    kube_apiserver_earlier_keys: Annotated[
+        tuple[Annotated[str, AfterValidator(public_key)], ...],
+        Field(
+            description="More public keys, as PEM text, whose tokens of service accounts are accepted.",
+            examples=[["{{ lookup('file', inventory_dir ~ '/earlier-sa.pub') }}"]],
+        ),
+    ] = ()
     kube_controller_manager_extra_args: Annotated[
         Flags, Field(description="More flags of kube-controller-manager.", examples=[{"node-monitor-period": "2s"}])
     ] = {}
@@ -485,7 +507,7 @@ class ClusterSpec(BaseModel):
     def _known_kubernetes(cls, value: str, info: ValidationInfo) -> str:
         table = version_table()
         if not value:
-            return str(table.minors[table.default].kubernetes)
+            return str(table.unnamed)
         with _collected():
             version = Version.parse(value)
             if info.data.get("cluster_layout", "cpkit") == "cpkit":  # any other has the version that it has
@@ -535,6 +557,24 @@ class ClusterSpec(BaseModel):
         return self
 
     @model_validator(mode="after")
+    def _one_way_to_log_in(self) -> "ClusterSpec":
+        flags = [name for name in self.kube_apiserver_extra_args if re.match("oidc-|authentication-config$", name)]
+        if flags and self.kube_apiserver_authentication:
+            raise ValueError(
+                f"kube_apiserver_authentication and {flags[0]} in kube_apiserver_extra_args exclude each other"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _issuers_once(self) -> "ClusterSpec":
+        issuers = [self.issuer, *self.kube_apiserver_earlier_issuers, *(each.url for each in self.login_issuers)]
+        if twice := next((each for each in issuers if issuers.count(each) > 1), None):
+            raise ValueError(
+                f"{twice} is an issuer twice; see kube_apiserver_authentication and kube_apiserver_earlier_issuers"
+            )
+        return self
+
+    @model_validator(mode="after")
     def _own_etcd(self) -> "ClusterSpec":
         if self.cluster_external_etcd and self.cluster_layout == "cpkit":
             raise ValueError("cluster_external_etcd is for adopted clusters: cpkit runs etcd on the control plane")
@@ -565,12 +605,25 @@ class ClusterSpec(BaseModel):
         return self.cluster_layout == "cpkit" and self.containerd_provider == "cpkit"
 
     @property
+    def enforces_policies(self) -> bool:
+        """Whether cpkit enforces NetworkPolicies; another Pod network does so itself."""
+        return self.cluster_network_policy and (self.cluster_layout, self.cluster_pod_network) == ("cpkit", "flannel")
+
+    @property
+    def issuer(self) -> str:
+        """Who issues the tokens of service accounts."""
+        own = f"https://kubernetes.default.svc.{self.cluster_dns_domain}"
+        return self.kube_apiserver_extra_args.get("service-account-issuer", own)
+
+    @property
+    def login_issuers(self) -> tuple[Issuer, ...]:
+        """Who issues the tokens of people."""
+        return tuple(map(Issuer.of, self.kube_apiserver_authentication))
+
+    @property
     def shared_api_flags(self) -> dict[str, str]:
         """Flags that no API server may have alone or change: tokens and Services depend on them."""
-        flags = {
-            "service-cluster-ip-range": str(self.cluster_service_cidr),
-            "service-account-issuer": f"https://kubernetes.default.svc.{self.cluster_dns_domain}",
-        }
+        flags = {"service-cluster-ip-range": str(self.cluster_service_cidr), "service-account-issuer": self.issuer}
         return {name: value for name, value in flags.items() if name not in self.kube_apiserver_extra_args}
 
     @property
@@ -578,7 +631,7 @@ class ClusterSpec(BaseModel):
         """The etcd version to run."""
         if self.cluster_etcd_version:
             return Version.parse(self.cluster_etcd_version)
-        return version_table().minor(self.kubernetes).etcd
+        return version_table().etcd(self.kubernetes)
 
 
 class ConnectionSpec(BaseModel):

@@ -14,7 +14,7 @@ from ruamel.yaml import YAML
 
 from cpkit.errors import UsageError
 from cpkit.inventory.load import load_draft, require_odd_control_plane
-from cpkit.inventory.spec import Cluster, ClusterSpec, ConnectionSpec, hosts_schema, variables_schema
+from cpkit.inventory.spec import OF_NEW_CLUSTERS, Cluster, ClusterSpec, ConnectionSpec, hosts_schema, variables_schema
 from cpkit.versions import version_table
 
 WIDTH = 100
@@ -203,9 +203,8 @@ def _files(name: str, request: InitRequest) -> dict[str, str]:
         "ansible_ssh_private_key_file": _tilde(request.key),
         "cluster_name": name,
         "cluster_endpoint": request.endpoint,
-        # Pinned: without one in the inventory, a newer cpkit would mean a newer cluster.
         "cluster_kubernetes_version": str(version_table().meant(request.kubernetes_version)),
-        **request.found,
+        **(request.found or OF_NEW_CLUSTERS),
     }
     machines = request.control_plane, request.load_balancers, request.workers
     return {

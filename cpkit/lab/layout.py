@@ -130,12 +130,15 @@ def hosts_yml(layout: Layout) -> str:
 
 def all_yml(layout: Layout, directory: str) -> str:
     """Write group_vars/all.yml; `directory` has the lab's keys."""
-    version = f'cluster_kubernetes_version: "{layout.kubernetes_version}"\n' if layout.kubernetes_version else ""
     return f"""\
 # Written by `cpkit lab up {layout.name}`.
 cluster_name: {layout.name}
 cluster_endpoint: {layout.vip}:6443
-{version}
+cluster_kubernetes_version: "{version_table().meant(layout.kubernetes_version)}"
+cluster_network_policy: true
+cluster_metrics_server: true
+cluster_metrics_relay: true
+
 # The machines share the kernel of their host, with its swap, its cgroups and its table of connections. No registry
 # has their images: when the host's disk is nearly full, none may be deleted.
 kubelet_config:

@@ -30,15 +30,19 @@ from cpkit.change.refusals import (
 from cpkit.change.rolling import BRING_BACK, Pass, Turn, change_in_progress, pending_nodes, stop_after_node
 from cpkit.change.stage import bootstrap_stage
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable, require_known
+from cpkit.health.control_plane import issuer_problems
 from cpkit.health.kubelets import misregistered
 from cpkit.inventory.spec import Cluster
-from cpkit.kube import monitor_api
+from cpkit.kube import kubectl, monitor_api
 from cpkit.pki.leaves import MISFITS, leaf_path
 from cpkit.run import Confirm, Listener
+from cpkit.snapshot.agent import POLICY_UNIT
 from cpkit.snapshot.collect import collect, collect_until
 from cpkit.snapshot.model import Snapshot
 
 REACHABLE_TIMEOUT = 10.0  # seconds for nodes that are busy
+AUTHENTICATION = "/etc/kubernetes/authentication.yaml"
+POLICY_NAMES = '{range .items[*]}{.metadata.namespace}/{.metadata.name}{" "}{end}'
 
 
 # What differs
@@ -59,7 +63,7 @@ class Change:
 
     node: str
     component: str  # the unit that uses the files, or what kind of files they are
-    action: str  # restart, reload, start, enable, renew; write where no unit uses the files
+    action: str  # restart, reload, start, stop, enable, renew; write where no unit uses the files
     paths: tuple[str, ...] = ()
     why: str = ""  # where no file differs
     diffs: tuple[Diff, ...] = ()  # of files without secrets
@@ -127,6 +131,31 @@ def timer_changes(snapshot: Snapshot) -> Iterator[Change]:
             yield Change(name, "timers", "remove", facts.host.earlier_timers)
 
 
+def with_policies(cluster: Cluster, changes: Sequence[Change]) -> list[Change]:
+    """The changes, of which those that begin to enforce NetworkPolicies name them: they may never have acted."""
+    beginning = [each for each in changes if (each.component, each.action) == (POLICY_UNIT, "start")]
+    if not beginning:
+        return list(changes)
+    listed = kubectl(cluster, "get", "networkpolicies", "--all-namespaces", f"--output=jsonpath={POLICY_NAMES}")
+    why = f"these NetworkPolicies begin to act: {', '.join(listed.split())}" if listed else "there is no NetworkPolicy"
+    return [replace(each, why=why) if each in beginning else each for each in changes]
+
+
+def refuse_issuers(snapshot: Snapshot, changes: Iterable[Change]) -> Iterator[Refusal]:
+    """Issuers that API servers would be given, and would not trust. One that they have keeps nothing else waiting."""
+    for node in sorted({each.node for each in changes if AUTHENTICATION in each.paths}):
+        host = snapshot.nodes[node].host
+        found = issuer_problems(node, host.issuers if host else {})
+        yield from (Refusal("issuer", each.text, each.hint, node) for each in found if each.level == "fail")
+
+
+def with_silent_issuers(snapshot: Snapshot, change: Change) -> Change:
+    """A change of the issuers, with those that do not answer: API servers take these only when they start."""
+    host = snapshot.nodes[change.node].host if AUTHENTICATION in change.paths else None
+    silent = [each.text for each in issuer_problems(change.node, host.issuers if host else {}) if each.level == "warn"]
+    return replace(change, action="restart", why="; ".join(silent)) if silent and change.action == "reload" else change
+
+
 def leaf_changes(due: Mapping[str, Mapping[str, str]]) -> Iterator[Change]:
     """Certificates to renew: node -> leaf -> reason."""
     for node, leaves in due.items():
@@ -155,7 +184,9 @@ class FixedSetting:
     hint: str = NEW_CLUSTER
 
     def value(self, text: str) -> str:
-        return ", ".join(re.findall(self.pattern, text, re.MULTILINE))
+        """Its value in a file; of a flag that is given several times, the first."""
+        found = re.findall(self.pattern, text, re.MULTILINE)
+        return ", ".join(found[:1] if self.path.endswith(".service") else found)
 
 
 def _flag(component: str, name: str, what: str, hint: str = NEW_CLUSTER) -> FixedSetting:
@@ -251,7 +282,9 @@ KUBELETS = Group(
     "after the control plane, one node at a time; Pods go on running",
     "steps/kubelets.yml",
 )
-FINISH = Group("Finish", (), "what bootstrap does besides: objects in the API, units enabled at boot")
+FINISH = Group(
+    "Finish", (), "what bootstrap does besides: objects in the API, policies, metrics, units enabled at boot"
+)
 TIMERS = Group(
     "Remove timers",
     ("timers",),
@@ -295,7 +328,7 @@ def plan_changes(
 def group_of(change: Change) -> Group:
     """The group that a change is made with; what needs no restart is left for the last."""
     group = next((group for group in ORDER if change.component in group.components), FINISH)
-    return FINISH if group in {*COMPONENTS, KUBELETS} and change.action not in {"restart", "start"} else group
+    return FINISH if group in {*COMPONENTS, KUBELETS} and change.action not in {"restart", "start", "reload"} else group
 
 
 def _make_round(group: Group, changes: Iterable[Change], snapshot: Snapshot) -> Round:
@@ -370,10 +403,12 @@ def compare_nodes(cluster: Cluster, options: ReconfigureOptions, listener: Liste
     waiting = pending_nodes(renewal_pass(leaves), snapshot)
     due = {node: {name: each.why for name, each in leaves.nodes.get(node, {}).items()} for node in waiting}
     found, failure = _run_check_mode(cluster, log)
+    found = [with_silent_issuers(snapshot, each) for each in with_policies(cluster, found)]
     compared = [_without_leaves(each, due.get(each.node, {})) for each in found]
     changes = [*interrupted_changes(snapshot), *leaf_changes(due), *filter(None, compared), *node_changes(snapshot)]
     changes += timer_changes(snapshot) if options.remove_timers else ()
     refusals += refuse_fixed_settings(changes, (snapshot.control_plane, snapshot.load_balancers, snapshot.workers))
+    refusals += refuse_issuers(snapshot, changes)
     refusals += refuse_flags(cluster, Target(spec.kubernetes, spec.etcd, spec.cluster_emulated_version), binaries)
     if failure and not refusals:  # the API refuses some of what is refused here, too
         raise failure
@@ -566,6 +601,8 @@ def format_diffs(change: Change) -> tuple[str, ...]:
 
 def _diff_lines(diff: Diff) -> Iterator[str]:
     """A file's difference; of a unit only its flags, so that nodes that differ alike are shown once."""
+    if not diff.before and diff.path.endswith((".py", ".service")):
+        return  # all of a new program would hide what matters
     unit = diff.path.endswith(".service")
     lines = unified_diff(diff.before.splitlines(), diff.after.splitlines(), lineterm="", n=0 if unit else 1)
     for line in list(lines)[2:]:

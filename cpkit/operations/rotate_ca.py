@@ -566,7 +566,7 @@ class CaRotation:
                     self._withdraw(stage)
                     self._renew_kubelets(stage)
                     if stage == "issue":
-                        self._restart_dns()
+                        self._restart_addons()
                 if stage == "issue" and self._pauses():
                     return
             with self.plays.step("Remove the old CAs"):
@@ -624,17 +624,18 @@ class CaRotation:
                 self.plays.play("steps/kubelet_ca.yml")
                 require_ready(self.cluster, [node.name for node in self.cluster.control_plane + self.cluster.workers])
 
-    def _restart_dns(self) -> None:
-        """Have CoreDNS read the new CA and get a token of the new key; it would do neither before the old ones go."""
+    def _restart_addons(self) -> None:
+        """Have cpkit's Pods read the new CA and get a token of the new key, which they would do too late."""
         if not {"cluster", "service_account"} & set(self.succession.names):
             return
         kube_system = "--namespace=kube-system"
-        words = ("get", "deployments", kube_system, "--selector=k8s-app=kube-dns", "--output=name")
-        for name in kubectl(self.cluster, *words).split():  # none in a control plane that was installed alone
-            with self.plays.step("Restart CoreDNS"):
-                kubectl(self.cluster, "rollout", "restart", kube_system, name)
-                wait = (kube_system, name, f"--timeout={DNS_TIMEOUT}s")
-                kubectl(self.cluster, "rollout", "status", *wait, timeout=DNS_TIMEOUT + 10)
+        for title, label in (("CoreDNS", "k8s-app=kube-dns"), ("metrics-server", "cpkit/addon=metrics-server")):
+            words = ("get", "deployments", kube_system, f"--selector={label}", "--output=name")
+            for name in kubectl(self.cluster, *words).split():  # none in a control plane that was installed alone
+                with self.plays.step(f"Restart {title}"):
+                    kubectl(self.cluster, "rollout", "restart", kube_system, name)
+                    wait = (kube_system, name, f"--timeout={DNS_TIMEOUT}s")
+                    kubectl(self.cluster, "rollout", "status", *wait, timeout=DNS_TIMEOUT + 10)
 
     def _pauses(self) -> bool:
         """Whether to stop before the old ones are distrusted."""

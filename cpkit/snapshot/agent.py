@@ -28,6 +28,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -43,6 +44,7 @@ BALANCER_CA = "/etc/haproxy/kubernetes-ca.crt"
 LOOPBACK = "127.0.0.1"
 REQUEST_TIMEOUT = 4.0
 COMMAND_TIMEOUT = 10.0
+PARTIAL_CHAIN = 0x80000  # OpenSSL's flag to trust an intermediate CA by itself, as Go does
 LARGEST_ANSWER = 128 << 20  # bytes; anybody may serve a port here whose service is down
 # Certificates and keys go by the paths that kubeadm gives them. This has those that the node keeps elsewhere.
 MOVED: dict[str, str] = {}
@@ -156,6 +158,31 @@ def reach(host: str, port: int, times: int) -> Facts:
         if found.get("status") != 200:
             break
     return found
+
+
+def ask_issuer(url: str, discovery: str, authority: str) -> Facts:
+    """Ask an OIDC issuer as the API server does. What is `wrong` stays so however often it is asked."""
+    context, parts = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), urlsplit(discovery)
+    context.verify_flags |= PARTIAL_CHAIN
+    context.load_verify_locations(cadata=authority) if authority else context.load_default_certs()
+    try:
+        status, body, _ = http_get(parts.port or 443, parts.path, context, address=parts.hostname or "")
+        named = json.loads(body)["issuer"] if status == 200 else None
+    except ssl.SSLCertVerificationError as error:
+        return {"problem": f"has a certificate that is not trusted: {error.verify_message}", "wrong": True}
+    except (OSError, HTTPException) as error:
+        return {"problem": f"does not answer: {describe(error)}"}
+    except (ValueError, LookupError, TypeError):
+        return {"problem": f"has no discovery document at {parts.path}"}
+    if named is None:
+        return {"problem": f"answers {parts.path} with HTTP {status}"}
+    return {} if named == url else {"problem": f"calls itself {str(named)[:200]}", "wrong": True}
+
+
+def ask_issuers(issuers: Iterable[list[str]]) -> Facts:
+    """Ask all issuers at once; one whose name does not resolve holds nothing up."""
+    answers, missing = in_parallel({(each[0], ""): partial(ask_issuer, *each) for each in issuers}, REQUEST_TIMEOUT)
+    return {**answers, **{url: {"problem": f"does not answer: {why}"} for url, why in missing.items()}}
 
 
 def tls_context(ca_file: str, client: str = "") -> ssl.SSLContext:
@@ -339,6 +366,7 @@ CLIENTS = {
     "admin.conf": (API, "/version"),
 }
 KUBELET_UNITS = ("containerd", "kubelet", "kube-proxy", "flannel")  # on every node but load balancers
+POLICY_UNIT, RELAY_UNIT = "cpkit-policy", "cpkit-metrics"  # on those, where the inventory asks for them
 UNITS: dict[str, tuple[str, ...]] = {
     "control_plane": ("etcd", "kube-apiserver", *CONTROLLERS),
     "load_balancer": ("haproxy", "keepalived"),
@@ -377,7 +405,8 @@ class Services:
 
     def units(self, role: str) -> Facts:
         """Read the state of each service."""
-        return self.states(*UNITS[role], *(self.kubelet_units if role != "load_balancer" else ()))
+        more = [name for name in (POLICY_UNIT, RELAY_UNIT) if Path(self.definition(name)).exists()]
+        return self.states(*UNITS[role], *(self.kubelet_units if role != "load_balancer" else ()), *more)
 
     def states(self, *names: str) -> Facts:
         """Read the state of these services."""
@@ -637,11 +666,16 @@ def missing_signing_key(unit: str) -> str:
 
 
 def flags(command_line: bytes) -> dict[str, str]:
-    """Digests of a process's flags, without those of the node alone; the order of a list does not matter."""
-    found = {}
+    """Digests of a process's flags, without those of the node alone; the order of a list does not matter.
+
+    Of one that is given several times, the first has the name.
+    """
+    found: dict[str, str] = {}
     for argument in command_line.decode("utf-8", "replace").split("\0")[1:]:
         name, _, value = argument.lstrip("-").partition("=")
         if name and name not in OWN_FLAGS:
+            while name in found:
+                name += " again"
             found[name] = sha256(",".join(sorted(value.split(","))).encode())[:16]
     return found
 
@@ -974,7 +1008,7 @@ FILTERS = {"ufw-": "ufw", "firewalld": "firewalld", "DOCKER": "docker"}
 REJECT = {"xt": {"type": "target", "name": "REJECT"}}  # as iptables writes it
 
 
-OWN_TABLES = {"kube-proxy", "flannel-ipv4", "flannel-ipv6"}  # may be large, and let Pods through
+OWN_TABLES = {"kube-proxy", "flannel-ipv4", "flannel-ipv6", POLICY_UNIT}  # may be large, and let Pods through
 
 
 def list_filters(*what: str) -> list[Facts]:
@@ -1102,6 +1136,7 @@ def health(
     seconds: float,
     layout: str = "cpkit",
     member: bool = True,
+    issuers: Iterable[list[str]] = (),
 ) -> Facts:
     """Read what health judges, for so many seconds; what fails or is late is named in `missing`.
 
@@ -1127,12 +1162,14 @@ def health(
         tasks["pod_range", ""] = pod_range
         tasks["runtime", ""] = runtime
         tasks["overruled", ""] = overruled
+        tasks["policy_rules", ""] = lambda: POLICY_UNIT in run("nft", "list", "tables", "ip").split()
         tasks["dropped_forwards", ""] = dropped_forwards
         tasks["connections", ""] = connections
         tasks["pods_lack_dns", ""] = partial(pods_lack_dns, runs.kubelet_config)
         tasks["served", "10250"] = partial(served_certificate, *SERVERS["10250"], address)
     if role == "control_plane":
         tasks["kube_nodes", ""] = partial(kube_nodes, runs.api)
+        tasks["issuers", ""] = partial(ask_issuers, issuers)
         tasks["without_kubelet", ""] = without_kubelet
         tasks["earlier_timers", ""] = earlier_timers
         tasks["fsync", ""] = partial(fsync_histogram, runs)
@@ -1221,7 +1258,14 @@ def served_cluster(active: set[str], listening: set[str]) -> Facts | None:
     }
 
 
-def preflight(role: str, data_dir: str, ports: list[int], endpoint: str, own_runtime: bool = True) -> Facts:
+def preflight(
+    role: str,
+    data_dir: str,
+    ports: list[int],
+    endpoint: str,
+    own_runtime: bool = True,
+    issuers: Iterable[list[str]] = (),
+) -> Facts:
     """Read what preflight judges before a machine becomes a node."""
     began = time.time()
     balancer = role == "load_balancer"
@@ -1285,6 +1329,7 @@ def preflight(role: str, data_dir: str, ports: list[int], endpoint: str, own_run
         "containerd": containerd.group() if containerd else "",
         "runtime": runtime(),
         **unusable_modules(),
+        "issuers": ask_issuers(issuers) if role == "control_plane" else {},
         "loopback_dns": loopback_dns(),
         "wildcards": sorted(resolved.get("wildcards", ())),
         "dropped_forwards": [] if balancer else dropped_forwards(),

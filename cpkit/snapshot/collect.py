@@ -242,6 +242,11 @@ def _visit_or_error(node: Node, visit: Visit | CpkitError) -> Visit:
     return Visit(facts, Answer(MemberStatus(error=visit.message)))
 
 
+def issuers_to_ask(cluster: Cluster) -> list[tuple[str, str, str]]:
+    """The inventory's OIDC issuers, as the agent takes them."""
+    return [(each.url, each.discovery, each.authority) for each in cluster.spec.login_issuers]
+
+
 def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
     node, sent = connection.node, time.time()
     try:
@@ -260,6 +265,7 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
             seconds=max(1.0, reading.left - ANSWER_TIME),
             layout=reading.cluster.spec.cluster_layout,
             member=not reading.cluster.external_members,
+            issuers=issuers_to_ask(reading.cluster),
         )
     except CpkitError as error:
         return NodeFacts(node.name, node.role, node.address, error=error.message, hint=error.hint)

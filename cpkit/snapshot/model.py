@@ -156,6 +156,14 @@ class Rotation:
 
 
 @dataclass(frozen=True)
+class IssuerAnswer:
+    """What keeps an API server from getting the keys of an OIDC issuer."""
+
+    problem: str = ""
+    wrong: bool = False  # whether it is described wrongly, rather than down
+
+
+@dataclass(frozen=True)
 class Host:
     """Everything one agent run learnt of its node."""
 
@@ -191,6 +199,8 @@ class Host:
     pod_range: str = ""  # the addresses that Pods get here
     runtime: Runtime = Runtime()
     overruled: tuple[str, ...] = ()  # programs whose rules or routes something else has deleted
+    policy_rules: bool | None = None  # whether the rules of NetworkPolicies are written
+    issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
     without_kubelet: bool = False  # whether the control plane runs here alone, as cpkit's first release installed it
     earlier_timers: tuple[str, ...] = ()  # of that release, which renew certificates and take backups on the nodes
     addresses: tuple[str, ...] = ()
@@ -229,6 +239,7 @@ class Plan:
     pods: str = "10.244.0.0/16"  # their addresses
     layout: str = "cpkit"
     containerd_provider: str = "cpkit"
+    network_policy: bool = False
     jump: bool = False  # whether SSH reaches the nodes through another host
     external_etcd: dict[str, str] = field(default_factory=dict)  # member -> URL
 
@@ -267,6 +278,7 @@ class Plan:
             pods=str(cluster.spec.cluster_pod_cidr),
             layout=cluster.spec.cluster_layout,
             containerd_provider=cluster.spec.containerd_provider,
+            network_policy=cluster.spec.enforces_policies,
             external_etcd=cluster.spec.cluster_external_etcd,
             jump=any(node.ssh.proxy_jump for node in cluster.nodes),
         )
@@ -392,7 +404,7 @@ class Snapshot:
 ETCD_CLIENTS, ETCD_PEERS, ETCD_METRICS = 2379, 2380, 2381
 API_SERVER, CONTROLLER_MANAGER, SCHEDULER = 6443, 10257, 10259
 KUBELET, KUBELET_HEALTH, KUBE_PROXY_METRICS, KUBE_PROXY_HEALTH = 10250, 10248, 10249, 10256
-BALANCER_STATISTICS = 8404
+BALANCER_STATISTICS, BALANCER_METRICS, METRICS_RELAY = 8404, 8405, 10280
 # Listened to on the loopback only.
 PRIVATE_PORTS = (
     *(ETCD_METRICS, CONTROLLER_MANAGER, SCHEDULER, BALANCER_STATISTICS),
@@ -402,9 +414,11 @@ PRIVATE_PORTS = (
 
 def needed_ports(cluster: Cluster, node: Node) -> dict[int, str]:
     """The ports a node's services will listen on, and whose they are."""
+    relay = cluster.spec.cluster_metrics_relay
     if node.role == "load_balancer":
-        return {cluster.endpoint.port: "the API endpoint", BALANCER_STATISTICS: "haproxy's statistics"}
-    kubelet = {
+        balancer = {cluster.endpoint.port: "the API endpoint", BALANCER_STATISTICS: "haproxy's statistics"}
+        return balancer | ({BALANCER_METRICS: "haproxy's metrics"} if relay else {})
+    kubelet = ({METRICS_RELAY: "the relay of metrics"} if relay else {}) | {
         KUBELET: "the kubelet",
         KUBELET_HEALTH: "the kubelet's health",
         KUBE_PROXY_METRICS: "kube-proxy's metrics",
@@ -530,6 +544,7 @@ class MachineFacts:
     missing_modules: tuple[str, ...] = ()  # of the kernel
     blocked_modules: tuple[str, ...] = ()  # those that the kernel has, and may not load
     loopback_dns: str = ""  # the DNS server that only the machine itself reaches, if it names no other
+    issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
     wildcards: tuple[str, ...] = ()  # search domains in which every name has an address
     dropped_forwards: tuple[DroppedForwards, ...] = ()
     pod_networks: tuple[str, ...] = ()  # configurations of the container runtime

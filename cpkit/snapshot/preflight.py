@@ -10,7 +10,7 @@ from typing import Any
 
 from cpkit.errors import CpkitError, Unreachable
 from cpkit.inventory.spec import Cluster, Node
-from cpkit.snapshot.collect import PythonMissing, patience, run_program
+from cpkit.snapshot.collect import PythonMissing, issuers_to_ask, patience, run_program
 from cpkit.snapshot.model import (
     API_SERVER,
     ETCD_CLIENTS,
@@ -68,6 +68,7 @@ def read_machine(cluster: Cluster, node: Node) -> NodeState:
             ports=sorted(needed_ports(cluster, node)),
             endpoint=cluster.endpoint.host,
             own_runtime=cluster.spec.own_runtime,
+            issuers=issuers_to_ask(cluster),
         )
         return NodeState(node, facts=facts, clock=clock_offset(facts.clock, sent, time()))
 

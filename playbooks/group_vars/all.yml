@@ -9,6 +9,9 @@ cluster_pod_cidr: 10.244.0.0/16
 cluster_layout: cpkit
 cluster_pod_network: flannel
 cluster_pod_mtu: 1450
+cluster_network_policy: false
+cluster_metrics_server: false
+cluster_metrics_relay: false
 cluster_dns_domain: cluster.local
 cluster_extra_sans: []
 cluster_feature_gates: {}
@@ -35,6 +38,8 @@ cluster__with_pods: "{{ etcd_restore_lacking is not defined }}"
 cluster__logins: /etc/cpkit/registry-logins.json
 cluster__pause_image: "registry.k8s.io/pause:{{ lookup('cpkit', 'pause_version') }}"
 cluster__coredns_image: "registry.k8s.io/coredns/coredns:v{{ lookup('cpkit', 'coredns_version') }}"
+cluster__metrics_image: "registry.k8s.io/metrics-server/metrics-server:v{{ lookup('cpkit', 'metrics_server_version') }}"
+cluster__policies: "{{ cluster_network_policy and cluster_pod_network == 'flannel' }}"
 cluster__endpoint_host: "{{ cluster_endpoint.split(':')[0] }}"
 cluster__endpoint_port: "{{ cluster_endpoint.split(':')[1] | default('6443', true) if ':' in cluster_endpoint else '6443' }}"
 # Nodes that are being removed from the cluster.

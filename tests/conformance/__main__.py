@@ -7,9 +7,12 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from base64 import b64encode
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from xml.etree import ElementTree
@@ -24,8 +27,11 @@ from cpkit.inventory.spec import Cluster
 from cpkit.kube import default_kubeconfig_path
 from cpkit.lab.engine import Engine, engine_errors, find_engine
 from cpkit.lab.image import build_debian
+from cpkit.operations.lab.kubeadm import write_file
 from cpkit.operations.lab.web import import_images
 from cpkit.output.progress import TextView
+from tests.e2e.lab import Lab
+from tests.e2e.registry import PASSWORD, USER, start_registry
 
 PAGE = Path(__file__).parents[2] / "docs" / "conformance.md"
 CONTAINERFILE = Path(__file__).with_name("Containerfile")
@@ -35,9 +41,10 @@ PACKAGES = (
     *("bind9-dnsutils", "iperf", "nginx-light"),
 )
 STAGES = ("agnhost", "busybox", "etcd", "glibc-dns-testing", "nautilus", "nginx", "nonewprivs", "sample-apiserver")
-ALL = r"\[Conformance\]"
-LEFT_OUT = "ImageVolume should succeed"
-WHY_LEFT_OUT = "it always pulls its image, and the lab has no registry for it"
+PULLED = "kitten"  # one spec has this image pulled, whatever the node has
+SUITES = {"conformance": r"\[Conformance\]", "NetworkPolicy": r"\[Feature:NetworkPolicy\]"}
+# It needs SCTP in the kernel, which a lab has from its host.
+LEFT_OUT = r"\[Feature:SCTPConnectivity\]"
 NOT_WANTED = ("skipped", "pending")  # all that a report says of specs that were not asked for
 PROCESSES = 8  # most of a spec is waiting
 
@@ -63,24 +70,33 @@ def main() -> None:
         import_images(cluster.workers or cluster.control_plane, build_images(suite, cluster))
         view.pause()
         began = time.monotonic()
-        specs = run(suite, cluster, options)
+        with registry_for(suite, cluster):
+            specs = run(suite, cluster, options)
     except CpkitError as error:
         sys.exit(f"Error: {error}\n{error.hint}")
-    page = format_page(specs, cluster, time.monotonic() - began)
+    row = format_row(specs, cluster, options, time.monotonic() - began)
     if options.write:
-        PAGE.write_text(page)
-    typer.echo(page)
+        PAGE.write_text(with_row(PAGE.read_text(), row))
+    typer.echo("\n".join([row, *(f"{spec.name}: {spec.failure[:300]}" for spec in specs if spec.failure)]))
     sys.exit(any(spec.failure for spec in specs))
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.conformance", description=__doc__)
     parser.add_argument("lab", help="a lab with a running cluster")
-    parser.add_argument("--focus", default=ALL, help="run the specs whose names match this (default: %(default)s)")
+    parser.add_argument("--suite", choices=SUITES, default="conformance", help="(default: %(default)s)")
+    parser.add_argument("--focus", default="", help="run the specs whose names match this, instead of a whole suite")
+    parser.add_argument("--at-once", type=int, default=PROCESSES, help="specs at a time (default: %(default)s)")
     parser.add_argument("--minutes", type=int, default=90, help="stop after this time (default: %(default)s)")
+    parser.add_argument(
+        "--keep", type=Path, help="a folder for e2e.log and junit_01.xml, as a certification wants them"
+    )
     parser.add_argument("--kubeconfig", type=Path, help="the cluster's kubeconfig (default: the one in ~/.kube)")
-    parser.add_argument("--write", action="store_true", help="write docs/conformance.md")
-    return parser.parse_args()
+    parser.add_argument("--write", action="store_true", help="write the result into docs/conformance.md")
+    options = parser.parse_args()
+    if options.write and options.focus:
+        parser.error("--write is for a whole suite")
+    return options
 
 
 def build_images(suite: Entry, cluster: Cluster) -> Path:
@@ -96,8 +112,7 @@ def build_images(suite: Entry, cluster: Cluster) -> Path:
     if not engine.client.image.exists(base):
         build_debian(engine, base, PACKAGES)
     engine.client.image.tag(base, f"{BASE}:latest")
-    listed = subprocess.run([programs["e2e.test"], "--list-images"], capture_output=True, text=True, check=True).stdout
-    names = {stage: [name for name in listed.split() if f"/{stage}:" in name] for stage in STAGES}
+    names = {stage: image_names(suite, stage) for stage in (*STAGES, PULLED)}
     with TemporaryDirectory(dir=archive.parent) as folder:
         context = Path(folder)
         for name in CONFORMANCE.components["images"]:
@@ -109,6 +124,41 @@ def build_images(suite: Entry, cluster: Cluster) -> Path:
         _save(engine, [name for tags in names.values() for name in tags], context / "images.tar")
         (context / "images.tar").rename(archive)
     return archive
+
+
+def image_names(suite: Entry, stage: str) -> list[str]:
+    """The names by which specs use an image."""
+    return [name for name in _all_images(suite.directory / "e2e.test") if f"/{stage}:" in name]
+
+
+@cache
+def _all_images(program: Path) -> list[str]:
+    return subprocess.run([program, "--list-images"], capture_output=True, text=True, check=True).stdout.split()
+
+
+@contextmanager
+def registry_for(suite: Entry, cluster: Cluster) -> Iterator[None]:
+    """Have a registry in the lab stand in for that of the image which is always pulled."""
+    lab, nodes = Lab(cluster.name), cluster.workers or cluster.control_plane
+    (name,) = image_names(suite, PULLED)
+    host, _, path = name.partition("/")
+    folder = f"/etc/containerd/certs.d/{host}"
+    with TemporaryDirectory() as scratch:
+        registry = start_registry(lab, Path(scratch))
+    login = b64encode(f"{USER}:{PASSWORD}".encode()).decode()
+    mirror = (
+        f'[host."https://{registry.host}"]\nca = "{folder}/lab.crt"\nheader = {{Authorization = "Basic {login}"}}\n'
+    )
+    try:
+        for node in nodes:
+            write_file(node, f"{folder}/lab.crt", registry.ca)
+            write_file(node, f"{folder}/hosts.toml", mirror)
+        registry.push(name, path, nodes[0].name)
+        yield
+    finally:
+        for node in nodes:
+            lab.on(node.name, f"rm --force {folder}/lab.crt {folder}/hosts.toml")
+        lab.on("cp1", "systemctl stop registry")
 
 
 def _save(engine: Engine, names: Iterable[str], archive: Path) -> None:
@@ -124,24 +174,31 @@ def run(suite: Entry, cluster: Cluster, options: argparse.Namespace) -> tuple[Sp
     kubernetes = fetch(Target(KUBERNETES, cluster.spec.kubernetes, host_arch()))
     kubectl = next(binary.path for binary in kubernetes.binaries if binary.name == "kubectl")
     kubeconfig = options.kubeconfig or default_kubeconfig_path(cluster.name)
-    with TemporaryDirectory() as folder:
-        command = [programs["ginkgo"], f"--procs={PROCESSES}", f"--timeout={options.minutes}m"]
-        command += [f"--focus={options.focus}", f"--skip={LEFT_OUT}", "--silence-skips"]
-        command += [f"--output-dir={folder}", "--junit-report=junit.xml", programs["e2e.test"], "--"]
+    with TemporaryDirectory() as scratch:
+        folder = (options.keep or Path(scratch)).absolute()
+        folder.mkdir(parents=True, exist_ok=True)
+        report = folder / "junit_01.xml"
+        report.unlink(missing_ok=True)
+        command = [programs["ginkgo"], f"--procs={options.at_once}", f"--timeout={options.minutes}m", "--no-color"]
+        command += [f"--focus={options.focus or SUITES[options.suite]}", "--silence-skips"]
+        command += [f"--skip={LEFT_OUT}"] if options.suite == "NetworkPolicy" else []
+        command += [programs["e2e.test"], "--", f"--report-dir={folder}"]
         command += [f"--kubeconfig={kubeconfig}", f"--kubectl-path={kubectl}"]
         command += ["--provider=skeleton", "--dump-logs-on-failure=false", f"--num-nodes={len(cluster.workers)}"]
         end = time.monotonic() + 60 * options.minutes
-        _run_until_interrupted(command)
-        report = Path(folder) / "junit.xml"
+        _run_until_interrupted(command, folder / "e2e.log")
         specs = read_report(report) if report.exists() and time.monotonic() < end else ()
         if not specs:
             raise CpkitError("the suite did not run to its end", hint="See its output, or pass more --minutes.")
         return specs
 
 
-def _run_until_interrupted(command: Sequence[str]) -> None:
+def _run_until_interrupted(command: Sequence[str], log: Path) -> None:
     """Run the suite; after Ctrl-C, wait until its processes have deleted what they made."""
-    with subprocess.Popen(command, process_group=0) as suite:
+    with (
+        subprocess.Popen(["tee", log], stdin=subprocess.PIPE, process_group=0) as tee,
+        subprocess.Popen(command, stdout=tee.stdin, stderr=subprocess.STDOUT, process_group=0) as suite,
+    ):
         try:
             suite.wait()
         except KeyboardInterrupt:
@@ -171,28 +228,18 @@ def _failure(case: ElementTree.Element) -> str:
     return " ".join(found.attrib.get("message", "").split()) or case.attrib["status"]
 
 
-def format_page(specs: Sequence[Spec], cluster: Cluster, seconds: float) -> str:
-    """Format the page: what ran, and what did not pass."""
-    failed = [spec for spec in specs if spec.failure]
-    version, servers, workers = cluster.spec.kubernetes, len(cluster.control_plane), len(cluster.workers)
-    how = (
-        f"Kubernetes' own conformance suite, run by `make conformance` on {datetime.now(UTC):%Y-%m-%d}, in a lab with "
-        f"{servers} control-plane nodes and {workers} workers. The suite, the binaries and the images are built from "
-        f"Go modules and Debian packages; none comes from a registry. One spec is left out: {WHY_LEFT_OUT}."
-    )
-    lines = [
-        "# Conformance",
-        "",
-        how,
-        "",
-        "| Kubernetes | specs | passed | failed | minutes |",
-        "|---|---|---|---|---|",
-        f"| {version} | {len(specs)} | {len(specs) - len(failed)} | {len(failed)} | {seconds / 60:.0f} |",
-    ]
-    if failed:
-        lines += ["", "## Not passed", ""]
-        lines += [f"- {spec.name.removeprefix('[It] ')}: {spec.failure[:300]}" for spec in failed]
-    return "\n".join([*lines, ""])
+def format_row(specs: Sequence[Spec], cluster: Cluster, options: argparse.Namespace, seconds: float) -> str:
+    """A run as a row of the page's table."""
+    failed, nodes = sum(bool(spec.failure) for spec in specs), f"{len(cluster.control_plane)} + {len(cluster.workers)}"
+    what = (options.suite, options.at_once, cluster.spec.kubernetes, nodes)
+    result = (len(specs), len(specs) - failed, failed, f"{seconds / 60:.0f}", f"{datetime.now(UTC):%Y-%m-%d}")
+    return f"| {' | '.join(map(str, (*what, *result)))} |"
+
+
+def with_row(page: str, row: str) -> str:
+    """The page, whose table is its end, with a row in the place of the last run of its kind."""
+    kind = "|".join(row.split("|")[:3]) + "|"
+    return "\n".join([*(line for line in page.splitlines() if not line.startswith(kind)), row, ""])
 
 
 if __name__ == "__main__":

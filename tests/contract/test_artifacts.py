@@ -309,6 +309,14 @@ def test_the_command_fetches_lists_verifies_and_drops(site: Site, cache: Cache) 
     assert KUBE in cache.targets()
 
 
+def test_a_mirror_of_an_earlier_release_is_fetched_with_what_it_has(site: Site, cache: Cache, tmp_path: Path) -> None:
+    then, scratch = cluster_targets(KUBE.version, TARGET.version, "amd64"), Cache(tmp_path / "scratch")
+    export([fetch(each, source=site.url, cache=scratch) for each in then], tmp_path / "bundle", Silent())
+    said = invoke(artifacts_app, "fetch", "--arch", "amd64", "--source", str(tmp_path / "bundle"))
+    assert (said.exit_code, {*cache.targets()}) == (0, {*then})
+    assert "the source lacks containerd" in said.output
+
+
 def test_versions_that_cpkit_does_not_install_are_fetched_for_drills(site: Site, cache: Cache) -> None:
     kubernetes, etcd = Version(1, 31, 4), Version(3, 5, 15)
     for target in cluster_targets(kubernetes, etcd, "amd64")[:2]:

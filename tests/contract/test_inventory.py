@@ -30,6 +30,10 @@ all:
 """
 VARIABLES = "cluster_name: prod\ncluster_endpoint: 192.0.2.100\n"
 ONE = "all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.11}}}}}\n"
+LOGIN = (
+    "kube_apiserver_authentication: [{issuer: {url: 'https://a.example', audiences: [k8s]}, "
+    "claimMappings: {username: {claim: sub, prefix: o}}}]"
+)
 
 Write = Callable[..., Path]
 
@@ -120,6 +124,15 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         ("kube_scheduler_extra_args:\n  v: '2'\n  --v: '3'", 5, "write flags without dashes"),
         ('kube_scheduler_extra_args:\n  v: "2\\n3"', 4, "kube_scheduler_extra_args.v is not valid"),
         ("containerd_registry_mirrors:\n  docker.io: mirror", 4, "as docker.io: https://mirror.example.org"),
+        (LOGIN.replace("https", "http"), 3, "issuer.url must begin with https://"),
+        (LOGIN.replace("audiences", "audience"), 3, "issuer.audience is unknown"),
+        (LOGIN.replace("[k8s]", "[]"), 3, "issuer.audiences is empty"),
+        (LOGIN.replace("[k8s]", "[a, b]"), 3, "needs audienceMatchPolicy: MatchAny"),
+        (LOGIN.replace("[k8s]", "[k8s], certificateAuthority: ca.crt"), 3, "must be the text of a CA's certificate"),
+        (LOGIN.replace(", prefix: o", ""), 3, "claimMappings.username needs a claim with a prefix"),
+        (f"{LOGIN}\nkube_apiserver_extra_args: {{oidc-client-id: a}}", 3, "exclude each other"),
+        (f"{LOGIN}\nkube_apiserver_earlier_issuers: ['https://a.example']", 3, "https://a.example is an issuer twice"),
+        ("kube_apiserver_earlier_keys: [sa.pub]", 3, "must be the text of a public key"),
         ("containerd_images: [App]", 3, "is not the name of an image"),
         ("containerd_registry_cas: {example.org: ca.crt}", 3, "must be the text of a CA's certificate"),
         ("containerd_registry_logins: {example.org: {user: me}}", 3, "must have a username"),

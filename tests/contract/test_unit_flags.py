@@ -152,6 +152,12 @@ def test_systemd_reads_a_quoted_word_as_it_was(tmp_path: Path) -> None:
     assert {path.name for path in folder.iterdir()} == set(VALUES.values())
 
 
+def test_a_flag_with_several_values_is_repeated_and_its_first_read() -> None:
+    written = write_flags({"issuer": ["own", "earlier"], "none": []})
+    assert written == "  --issuer=own \\\n  --issuer=earlier"
+    assert read_flags(written) == {"issuer": "own"}
+
+
 def test_what_needs_no_quotes_gets_none() -> None:
     """Otherwise every component of a running cluster would be restarted."""
     assert write_flags({"v": 3, "a": "*,b"}) == "  --a=*,b \\\n  --v=3"

@@ -5,6 +5,9 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+from ruamel.yaml import YAML
 
 from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import inventory_dir, known_layout
@@ -61,6 +64,14 @@ class Lab:
 
     def address(self, node: str) -> str:
         return known_layout(self.name).machine(node).address
+
+
+def set_variables(lab: Lab, **variables: Any) -> None:
+    """Change a lab's inventory."""
+    path, yaml = lab.inventory / "group_vars" / "all.yml", YAML()
+    content = yaml.load(path)
+    content.update(variables)
+    yaml.dump(content, path)
 
 
 LabFactory = Callable[..., Lab]

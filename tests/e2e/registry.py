@@ -23,10 +23,10 @@ class Registry:
     host: str
     ca: str
 
-    def push(self, source: str, name: str) -> str:
-        """Push an image that its node has, and return its new name, under which no node has it."""
-        login = f"--local --tlscacert {HOME}/tls.crt --user '{USER}:{PASSWORD}'"
-        self.lab.on("cp1", f"{CTR} images push {login} {self.host}/{name} {source}")
+    def push(self, source: str, name: str, node: str = "cp1") -> str:
+        """Push an image that a node has, and return its new name, under which no node has it."""
+        login = f"--local --tlscacert /run/registry.crt --user '{USER}:{PASSWORD}'"
+        self.lab.on(node, f"echo '{self.ca}' >/run/registry.crt; {CTR} images push {login} {self.host}/{name} {source}")
         return f"{self.host}/{name}"
 
 

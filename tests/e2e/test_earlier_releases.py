@@ -13,9 +13,10 @@ import pytest
 from ruamel.yaml import YAML
 
 from cpkit.errors import Exit
+from cpkit.inventory.spec import OF_NEW_CLUSTERS
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
+from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
 from tests.e2e.load import load
 from tests.e2e.workloads import start_workloads, undisturbed
 
@@ -43,6 +44,12 @@ def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
     return earlier
 
 
+def as_it_wrote_it(lab: Lab) -> None:
+    """Take out of a lab's inventory what earlier releases did not write."""
+    path, later = lab.inventory / "group_vars" / "all.yml", ("cluster_kubernetes_version", *OF_NEW_CLUSTERS)
+    path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if not line.startswith(later)))
+
+
 @pytest.fixture(scope="module")
 def key(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A key for backups; what belongs to the releases is beside it."""
@@ -56,6 +63,7 @@ def cluster(key: Path, make_lab: LabFactory) -> Cluster:
     """A cluster of the second release, with its operator, Pods behind a Service and a backup."""
     earlier = install("908d81f", key.parent / "908d81f")
     lab = make_lab(nodes=3, balancers=1, workers=2)
+    as_it_wrote_it(lab)
     recipient = key.with_suffix(".pub").read_text()
     with (lab.inventory / "group_vars" / "all.yml").open("a") as file:
         file.write(f"backup_store: {key.parent}/store\nbackup_recipients: [{recipient}]\n")
@@ -124,9 +132,10 @@ def alone(key: Path, make_lab: LabFactory) -> Cluster:
     """A control plane of the first release, with its timer for certificates and a backup."""
     earlier = install("79ed106", key.parent / "79ed106", XDG_CACHE_HOME=str(key.parent / "cache"))
     binaries = str(key.parent / "binaries")  # it does not read the cache of today
-    run_cpkit("artifacts", "export", binaries, timeout=TIMEOUT)
+    run_cpkit("artifacts", "export", "--version", str(version_table().unnamed), binaries, timeout=TIMEOUT)
     earlier("artifacts", "fetch", "--source", binaries)
     lab, folder = make_lab(nodes=3, balancers=1), key.parent / "inventory"
+    as_it_wrote_it(lab)
     shutil.copytree(lab.inventory, folder)
     settings = folder / "group_vars" / "all.yml"
     store = f"backup_store: {key.parent}/first\nbackup_recipients: [{key.with_suffix('.pub').read_text()}]\n"

@@ -5,13 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ruamel.yaml import YAML
 
 from cpkit.binaries.cache import Cache
 from cpkit.errors import Exit
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
-from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
+from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 from tests.e2e.registry import CTR, PASSWORD, USER, Registry, start_registry
 
 pytestmark = pytest.mark.long
@@ -29,13 +28,6 @@ HANDLER = """version = 3
   Root = "/run/second"
   SystemdCgroup = CGROUPS
 """
-
-
-def set_variables(lab: Lab, **variables: Any) -> None:
-    path, yaml = lab.inventory / "group_vars" / "all.yml", YAML()
-    content = yaml.load(path)
-    content.update(variables)
-    yaml.dump(content, path)
 
 
 def cpkit(cluster: Cluster, *words: str, code: int = Exit.OK) -> str:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.conformance.__main__ import read_report
+from tests.conformance.__main__ import read_report, with_row
 
 REPORT = """<testsuites><testsuite>
 <testcase name="[SynchronizedBeforeSuite]" status="passed" time="1"/>
@@ -23,3 +23,11 @@ def test_a_spec_that_skips_itself_has_not_passed(tmp_path: Path) -> None:
         "[sig-node] Pods start [Conformance]": "Timed out after 60 s",
         "[sig-apps] DaemonSet rolls back [Conformance]": "skipped - needs two nodes",
     }
+
+
+def test_a_run_takes_the_place_of_the_last_of_its_kind_alone() -> None:
+    page = "# Title\n\n| conformance | 8 | old |\n| conformance | 1 | old |\n"
+    assert (
+        with_row(page, "| conformance | 8 | new |")
+        == page.replace("| conformance | 8 | old |\n", "") + "| conformance | 8 | new |\n"
+    )

@@ -9,6 +9,7 @@ from cpkit.change.refusals import refuse_version_changes
 from cpkit.change.rolling import pending_nodes
 from cpkit.cli.cluster import reconfigure_summary
 from cpkit.operations.reconfigure import (
+    AUTHENTICATION,
     BALANCERS,
     COMPONENTS,
     FILES,
@@ -29,6 +30,7 @@ from cpkit.operations.reconfigure import (
     node_changes,
     plan_changes,
     refuse_fixed_settings,
+    refuse_issuers,
     restart_passes,
 )
 from cpkit.output.plans import drift_json
@@ -306,3 +308,24 @@ def test_the_end_of_a_run_counts_what_was_changed_whatever_changed_it() -> None:
     changes.append(Change("lb2", "host", "change", ("/etc/hosts",)))
     done = ReconfigureResult(plan_changes(HEALTHY, changes), "ansible-playbook", seconds=12)
     assert "lab: 3 changes on 2 nodes, 12.0 s; every node matches" in reconfigure_summary("lab", done, dry_run=False)
+
+
+def test_an_earlier_issuer_may_be_added_and_the_own_one_not_replaced() -> None:
+    def refusals(*issuers: str) -> list[object]:
+        after = "".join(unit_text(service_account_issuer=each) for each in issuers)
+        changes = [
+            restart(node, "kube-apiserver", (API, unit_text(service_account_issuer="own"), after)) for node in NODES
+        ]
+        return [*refuse_fixed_settings(changes, [NODES])]
+
+    assert not refusals("own", "earlier")
+    assert refusals("other", "own")
+
+
+def test_an_issuer_that_is_not_trusted_holds_up_only_a_change_of_the_issuers() -> None:
+    answers = {"https://a.example": {"problem": "is not trusted", "wrong": True}}
+    snapshot = snapshot_with(lambda raw: host(raw, "cp1").update(issuers=answers))
+    change = restart("cp1", "kube-apiserver", (AUTHENTICATION, "", "jwt"), action="reload")
+    assert group_of(change) in COMPONENTS, "one node at a time, and undone on failure"
+    assert [each.node for each in refuse_issuers(snapshot, [change])] == ["cp1"]
+    assert not [*refuse_issuers(snapshot, [restart("cp1", "etcd", (ETCD, "a", "b"))])]

@@ -132,7 +132,29 @@ def behind_jump_host(raw: Raw) -> None:
 
 PKI = "/etc/kubernetes/pki"
 UFW = {"dropped_forwards": [{"chain": "ip filter FORWARD", "rule": "policy drop", "tool": "ufw"}]}
+
+
+def issuer(**answer: Any) -> Edit:
+    return lambda raw: host(raw, "cp2").update(issuers={"https://a.example": answer})
+
+
+def enforcing(*, rules: bool = True, **state: str) -> Edit:
+    """The inventory asks for NetworkPolicies, and wk1 alone has their service."""
+
+    def edit(raw: Raw) -> None:
+        raw["plan"]["network_policy"] = True
+        units = host(raw, "wk1")["units"]
+        host(raw, "wk1").update(policy_rules=rules, units=units | {"cpkit-policy": units["kubelet"] | state})
+
+    return edit
+
+
 CASES: list[tuple[str, str, str, str, Edit]] = [
+    ("api.issuers", "warn", "cp2", "https://a.example does not answer", issuer(problem="does not answer")),
+    ("api.issuers", "warn", "cp2", "not trusted", issuer(problem="is not trusted", wrong=True)),
+    ("node.policies", "warn", "cp1", "does not enforce NetworkPolicies yet", enforcing()),
+    ("node.policies", "warn", "wk1", "no rules", enforcing(rules=False)),
+    ("node.policies", "warn", "wk1", "do not follow the Pods", enforcing(state="failed", sub="failed")),
     ("etcd.members", "warn", "cp2", "no vote yet", status("cp2", learner=True)),
     ("etcd.members", "fail", "cp1", "never started", etcd_member(0, name="")),
     ("etcd.members", "fail", "", "not in the inventory", unknown_member),

@@ -27,7 +27,7 @@ from cpkit.change.rolling import GATE_TIMEOUT, Pass, pending_nodes
 from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
 from cpkit.health.quorum import join
-from cpkit.health.runtime import node_runtimes, outdated_runtimes, too_old
+from cpkit.health.runtime import kept_runtimes, outdated_runtimes
 from cpkit.inventory.spec import Cluster, ClusterSpec
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
 from cpkit.operations.upgrade.passes import has_target, pass_name, upgrade_passes
@@ -200,10 +200,9 @@ def _runtime_remarks(snapshot: Snapshot, kubernetes: Version, kubelets: Collecti
     for name in outdated_runtimes(snapshot, kubernetes):
         how = "comes with the kubelet" if name in kubelets else "is installed by cpkit reconfigure"
         alike.setdefault(f"containerd {version_table().minor(kubernetes).containerd} {how}", []).append(name)
-    for name, version in () if snapshot.plan.own_runtime else node_runtimes(snapshot).items():
-        for each in too_old(version, kubernetes, layout=snapshot.plan.layout):
-            if each.level == "warn":
-                alike.setdefault(f"{each.text}. {each.hint}", []).append(name)
+    for each in kept_runtimes(snapshot, kubernetes):
+        if each.level == "warn":
+            alike.setdefault(f"{each.text}. {each.hint}", []).append(each.node)
     yield from (f"{join(names)}: {text}" for text, names in alike.items())
 
 

@@ -2,8 +2,9 @@
 
 from collections.abc import Iterator, Mapping
 
+from cpkit.binaries.cache import Cache
 from cpkit.binaries.fetch import cached
-from cpkit.change.binaries import refuse_flags
+from cpkit.change.binaries import refuse_flags, wanted_binaries
 from cpkit.change.components import KUBERNETES, Target, component_on_node, version_on_node
 from cpkit.change.refusals import Refusal
 from cpkit.health import gate
@@ -96,7 +97,8 @@ def refuse_binaries(cluster: Cluster, snapshot: Snapshot, target: Target) -> Ite
     if not binaries:
         return
     yield from refuse_flags(cluster, target, binaries)
-    needed = sum(each.path.stat().st_size for each in binaries.values())
+    entries = map(Cache.default().lookup, wanted_binaries(cluster.spec, target))
+    needed = sum(entry.size for entry in entries if entry)
     for node, facts in snapshot.control_plane.items():
         room = facts.host.room if facts.host else None
         installed = component_on_node(snapshot, node, KUBERNETES[0]).installed

@@ -40,7 +40,7 @@ def upgrade_target(
     elif emulates and running:
         chosen = max(running)
     else:
-        chosen = max([version_table().minor(kubernetes).etcd, *running])
+        chosen = max([version_table().etcd(kubernetes), *running])
     return Target(kubernetes, _require_supported_etcd(chosen, kubernetes), emulates)
 
 
@@ -109,7 +109,7 @@ def _previous_kubernetes(spec: ClusterSpec, snapshot: Snapshot, now: Version) ->
 
 def _previous_etcd(spec: ClusterSpec, snapshot: Snapshot, now: Version, kubernetes: Version) -> Version:
     """The running etcd, unless Kubernetes goes back by a minor that came with an older minor of etcd."""
-    default, running = version_table().minor(kubernetes).etcd, running_versions(snapshot, "etcd")
+    default, running = version_table().etcd(kubernetes), running_versions(snapshot, "etcd")
     newest = max(running, default=default)
     by_a_minor = kubernetes.series != max(now, spec.kubernetes).series or allowed_downgrade(snapshot)
     if newest.minor <= default.minor or not by_a_minor:

@@ -26,13 +26,13 @@ cluster_endpoint: 192.0.2.100
 # cluster_layout: cpkit
 
 # Kubernetes version, as 1.36.3.
-cluster_kubernetes_version: 1.36.3
+cluster_kubernetes_version: 1.36.8
 
 # Minor that Kubernetes behaves like until an upgrade is finalized; none if empty.
 # For example: '1.35'
 # cluster_emulated_version: ''
 
-# etcd version; the table's own for the minor if empty.
+# etcd version; the one that comes with that of Kubernetes if empty.
 # cluster_etcd_version: ''
 
 # Members of an etcd that is not part of an adopted control plane, with the URLs that they advertise
@@ -53,6 +53,15 @@ cluster_kubernetes_version: 1.36.3
 # Largest packet between Pods; VXLAN needs 50 bytes less than the machines' network takes. 576 to
 # 65535.
 # cluster_pod_mtu: 1450
+
+# Whether NetworkPolicies are enforced, where the Pod network is flannel.
+cluster_network_policy: true
+
+# Whether metrics-server runs, for kubectl top and autoscaling.
+cluster_metrics_server: true
+
+# Whether Nodes pass on the metrics of their services to a Prometheus that may read them.
+cluster_metrics_relay: true
 
 # DNS domain of the cluster.
 # cluster_dns_domain: cluster.local
@@ -112,6 +121,19 @@ cluster_kubernetes_version: 1.36.3
 
 # Audit policy (YAML text) to use instead of cpkit's own.
 # kube_apiserver_audit_policy: ''
+
+# OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes'
+# AuthenticationConfiguration.
+# For example: [{claimMappings: {username: {claim: email, prefix: 'oidc:'}}, issuer: {audiences: [kubernetes], url: https://login.example.org}}]
+# kube_apiserver_authentication: []
+
+# More issuers whose tokens of service accounts are accepted.
+# For example: [https://kubernetes.default.svc]
+# kube_apiserver_earlier_issuers: []
+
+# More public keys, as PEM text, whose tokens of service accounts are accepted.
+# For example: ["{{ lookup('file', inventory_dir ~ '/earlier-sa.pub') }}"]
+# kube_apiserver_earlier_keys: []
 
 # --- kube-controller-manager ---
 

@@ -8,8 +8,9 @@ short_description: Versions, addresses, paths and the owner of the cluster's loc
 options:
   _terms:
     description:
-      - C(kubernetes_version) is the default Kubernetes version, C(etcd_version) the etcd that goes with O(kubernetes).
-      - C(flannel_version), C(coredns_version) and C(pause_version) are of what nodes run beside Kubernetes.
+      - C(kubernetes_version) is that of an inventory without one, C(etcd_version) the etcd of O(kubernetes).
+      - C(flannel_version), C(coredns_version), C(metrics_server_version) and C(pause_version) are of what nodes run
+        beside Kubernetes.
       - C(runtime_versions) are those of containerd, runc and cni that go with O(kubernetes).
       - C(image_files) are the names of the archives of O(images).
       - C(address) is the address in O(network) with this O(number).
@@ -84,11 +85,10 @@ class LookupModule(LookupBase):
             raise AnsibleError(str(error)) from error
 
     def _kubernetes_version(self) -> str:
-        table = version_table()
-        return str(table.minors[table.default].kubernetes)
+        return str(version_table().unnamed)
 
     def _etcd_version(self) -> str:
-        return str(version_table().minor(Version.parse(self.get_option("kubernetes"))).etcd)
+        return str(version_table().etcd(Version.parse(self.get_option("kubernetes"))))
 
     def _runtime_versions(self) -> dict[str, str]:
         targets = runtime_targets(Version.parse(self.get_option("kubernetes")))
@@ -102,6 +102,9 @@ class LookupModule(LookupBase):
 
     def _coredns_version(self) -> str:
         return str(version_table().coredns)
+
+    def _metrics_server_version(self) -> str:
+        return str(version_table().metrics_server)
 
     def _pause_version(self) -> str:
         return str(version_table().pause)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import ssl
@@ -10,6 +11,10 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 COMMAND = re.compile(r"^ExecStart=((?:.*\\\n)*.*)$", re.MULTILINE)
 SETTING = re.compile(r"^ExecStartPre=sysctl .*?(\S+)=(\S+)$", re.MULTILINE)  # of the kernel
@@ -23,6 +28,12 @@ LONGEST_MESSAGE = 300  # characters of a line of a journal
 MOVED = re.compile(r"^(?:read|write)_bytes: (\d+)$", re.MULTILINE)  # from and to disks
 BUSY = 1 << 20  # bytes; an etcd that waits for others moves less while systemd waits for it
 EXPANDED = re.compile("[\"'$%\\\\]")  # systemd replaces these in a command
+API_METRICS = (
+    *("env", "NO_PROXY=*", "/opt/cpkit/kubectl/current/kubectl", "--kubeconfig=/etc/kubernetes/admin.conf"),
+    *("--server=https://127.0.0.1:6443", "--request-timeout=10s", "get", "--raw=/metrics"),
+)
+REFUSALS = re.compile(r'^apiserver_authentication_config_controller_automatic_reloads_total.*"failure".*', re.MULTILINE)
+RELOAD_TIME = 20.0  # seconds; an API server waits for a silent issuer for 60, and keeps what it had
 
 
 class UnitFailed(Exception):
@@ -186,6 +197,31 @@ def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> Non
             reason = str(error)
         time.sleep(0.1)
     raise UnitFailed(f"{unit} runs, but {url} was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
+
+
+def reload_authentication(path: Path, write: Callable[[], None]) -> bool:
+    """Write the authentication configuration of an API server that runs; return whether it has taken it."""
+
+    def metrics() -> str:
+        return subprocess.run(API_METRICS, capture_output=True, text=True, check=False).stdout
+
+    before = metrics()
+    write()
+    digest, deadline = hashlib.sha256(path.read_bytes()).hexdigest(), time.monotonic() + RELOAD_TIME
+    while digest not in (now := metrics()):
+        if before and now and REFUSALS.findall(now) != REFUSALS.findall(before):
+            raise UnitFailed(f"kube-apiserver refuses {path}:\n{_last_refusal()}")
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(1)
+    return True
+
+
+def _last_refusal() -> str:
+    command = ["journalctl", "--no-pager", "--output=cat", "--lines=500", "--unit=kube-apiserver"]
+    lines = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    reasons = re.findall(r'authentication config" err=(<\n.*?\n >|[^\n]*)', lines, re.DOTALL)
+    return reasons[-1].strip("<>\n ")[: 3 * LONGEST_MESSAGE] if reasons else journal("kube-apiserver")
 
 
 def journal(unit: str) -> str:

@@ -10,8 +10,8 @@ description:
   - Its checksum is verified on the node.
   - A version is selected by one rename of a symbolic link; other versions stay where they are.
   - The action plugin of the same name reads the controller's cache and sends what the node lacks. It takes the versions
-    C(kubernetes) and C(etcd), whether the node gets C(runtime), the names of more C(images), and the names of
-    binaries in C(only), all if not given.
+    C(kubernetes) and C(etcd), whether the node gets C(runtime) and C(metrics), the names of more C(images), and the
+    names of binaries in C(only), all if not given.
 options:
   binaries:
     description: Entries with C(component), C(version), C(name), C(sha256), C(size) and C(cached), its path in a cache.

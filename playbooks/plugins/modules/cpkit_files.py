@@ -29,6 +29,16 @@ options:
     description: The systemd unit that uses these files.
     type: str
     default: ""
+  authentication:
+    description:
+      - The one of the files that kube-apiserver reads again by itself. If it alone changes, that is awaited.
+      - It takes none with an issuer that does not answer, and is restarted then.
+    type: str
+    default: ""
+  absent:
+    description: Whether to stop and disable O(unit), and remove the files.
+    type: bool
+    default: false
   start:
     description: Whether to start and enable O(unit). Otherwise only the files are written.
     type: bool
@@ -66,12 +76,14 @@ paths:
   returned: always
 units:
   description:
-    - The unit, if it differs, with C(unit), C(action), which is start, enable, restart or reload, C(paths) and C(why),
-      set when no file of it differs. In check mode the action is what the change needs, whatever O(on_change) says.
+    - The unit, if it differs, with C(unit), C(action), which is start, enable, restart, reload or stop, C(paths) and
+      C(why), set when no file of it differs. In check mode the action is what the change needs, whatever O(on_change)
+      says.
   type: list
   returned: always
 """
 
+from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
@@ -85,6 +97,7 @@ from ansible.module_utils.cpkit_units import (
     missing,
     pending,
     properties,
+    reload_authentication,
     stale,
     systemctl,
     wait_until_ready,
@@ -97,6 +110,8 @@ def main() -> None:
             "files": {"type": "list", "elements": "dict", "default": []},
             "directories": {"type": "list", "elements": "dict", "default": []},
             "unit": {"type": "str", "default": ""},
+            "authentication": {"type": "str", "default": ""},
+            "absent": {"type": "bool", "default": False},
             "start": {"type": "bool", "default": True},
             "on_change": {"type": "str", "choices": ["refuse", "restart", "reload"], "default": "refuse"},
             "ready_url": {"type": "str", "default": ""},
@@ -107,11 +122,15 @@ def main() -> None:
         supports_check_mode=True,
     )
     wanted = module.params
+    if wanted["absent"]:
+        _remove(module)
     unit = wanted["unit"] if wanted["start"] else ""
     plan = Plan(wanted["files"], wanted["directories"])
     why = stale(unit, _unit_file(wanted)) if unit and not plan.paths else ""
     running = bool(unit) and is_up(properties(unit))
-    change = ("reload" if wanted["on_change"] == "reload" else "restart") if running and (plan.paths or why) else ""
+    by_itself = plan.paths == [wanted["authentication"]] and not stale(unit, _unit_file(wanted))
+    reloads = wanted["on_change"] == "reload" or by_itself
+    change = ("reload" if reloads else "restart") if running and (plan.paths or why) else ""
     action = change or (missing(unit) if unit else "")
     result: dict[str, Any] = {
         "changed": bool(plan.paths or action),
@@ -129,6 +148,17 @@ def main() -> None:
     module.exit_json(**result)
 
 
+def _remove(module: AnsibleModule) -> None:
+    unit = module.params["unit"]
+    plan = Plan([{"path": entry["path"], "absent": True} for entry in module.params["files"]], [])
+    if plan.paths and not module.check_mode:
+        systemctl("disable", "--quiet", "--now", unit, check=False)  # an interrupted run may have removed its file
+        plan.apply()
+        systemctl("daemon-reload")
+    units = [{"unit": unit, "action": "stop", "paths": plan.paths, "why": ""}] if plan.paths else []
+    module.exit_json(changed=bool(plan.paths), paths=plan.paths, units=units)
+
+
 def _refuse(module: AnsibleModule, reason: str, result: dict[str, Any]) -> None:
     unit = module.params["unit"]
     if module.check_mode:
@@ -144,10 +174,14 @@ def _refuse(module: AnsibleModule, reason: str, result: dict[str, Any]) -> None:
 def _apply(wanted: dict[str, Any], plan: Plan, unit: str, change: str) -> None:
     if wanted["keep"]:
         keep([str(entry["path"]) for entry in plan.files], wanted["keep"], absent=bool(unit))
-    if change == "restart" or (plan.paths and not change and unit and is_alive(properties(unit))):
+    watched = change == "reload" and bool(wanted["authentication"])
+    if change == "restart" or watched or (plan.paths and not change and unit and is_alive(properties(unit))):
         make_folder(pending(unit).parent)
         pending(unit).touch()
-    plan.apply()
+    if watched:
+        change = "" if reload_authentication(Path(wanted["authentication"]), plan.apply) else "restart"
+    else:
+        plan.apply()
     if any("/systemd/" in path for path in plan.paths):
         systemctl("daemon-reload")
     if not unit:

@@ -80,6 +80,10 @@ programs:
   description: Those that the node's system has of containerd, runc, nft, iptables and the CNI plugin ptp.
   type: list
   returned: when not released
+own_units:
+  description: The services of cpkit's own that the node has.
+  type: list
+  returned: when not released
 registry_files:
   description: The files that cpkit has written for registries.
   type: list
@@ -255,6 +259,7 @@ def main() -> None:
         runs_pods=KUBELET_UNIT.is_file(),
         own_runtime=RUNTIME.is_symlink(),
         programs=[name for name in PROGRAMS if shutil.which(name, path=PATH)],
+        own_units=sorted(path.stem for path in KUBELET_UNIT.parent.glob("cpkit-*.service")),
         registry_files=registry_files(),
         machine=os.uname().machine,
         no_proxy=no_proxy(),

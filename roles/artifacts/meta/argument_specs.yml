@@ -14,4 +14,4 @@ argument_specs:
         description: Kubernetes version, as 1.36.3.
       cluster_etcd_version:
         type: str
-        description: etcd version; the table's own for the minor if empty.
+        description: etcd version; the one that comes with that of Kubernetes if empty.

@@ -4,5 +4,6 @@
     kubernetes: "{{ cluster__kubernetes }}"
     etcd: "{{ cluster__etcd }}"
     runtime: "{{ cluster__own_runtime and cluster__with_pods }}"
+    metrics: "{{ cluster_metrics_server and cluster__with_pods }}"
     images: "{{ containerd_images | default([]) if cluster__with_pods else [] }}"
     select: "{{ artifacts__select }}"

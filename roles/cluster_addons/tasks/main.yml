@@ -40,3 +40,19 @@
   run_once: true
   changed_when: false # the comparison has said so
   when: cluster_addons__diff.rc | default(0) == 1
+
+- name: Delete the objects of what is switched off
+  ansible.builtin.command:
+    argv: >-
+      {{ cluster_addons__kubectl + ['delete', cluster_addons__kinds, '--namespace=kube-system', '--output=name', '--wait=false',
+                                    '--selector=cpkit/addon in (' ~ cluster_addons__off | join(',') ~ ')',
+                                    '--dry-run=' ~ ('client' if ansible_check_mode else 'none')] }}
+  register: cluster_addons__deleted
+  until: cluster_addons__deleted.rc == 0 or ansible_check_mode
+  retries: 30
+  delay: 1
+  run_once: true
+  changed_when: cluster_addons__deleted.stdout | length > 0
+  failed_when: cluster_addons__deleted.rc != 0 and not ansible_check_mode
+  check_mode: false
+  when: cluster_addons__off | length > 0 and lock__node.started

@@ -13,3 +13,7 @@ cluster_addons__labels: >-
   {{ [cluster_addons__label ~ '=']
      + ([] if cluster_addons__alone else ['node.kubernetes.io/exclude-from-external-load-balancers=']) }}
 cluster_addons__alone: "{{ groups['control_plane'] | length == 1 and groups['worker'] | default([]) | length == 0 }}"
+cluster_addons__kinds: apiservices,services,deployments,rolebindings,clusterrolebindings,clusterroles,serviceaccounts
+cluster_addons__off: >-
+  {{ {'network-policy': cluster__policies, 'metrics-relay': cluster_metrics_relay, 'metrics-server': cluster_metrics_server}
+     | dict2items | rejectattr('value') | map(attribute='key') | list }}

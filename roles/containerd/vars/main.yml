@@ -25,10 +25,12 @@ containerd__own:
   - {path: /opt/cpkit/cni/current, link: "{{ containerd__versions.cni }}"}
   - {path: /etc/systemd/system/containerd.service, content: "{{ lookup('file', 'containerd.service') }}\n", mode: "0644"}
 containerd__registries: "{{ lookup('template', 'registries.yml.j2') | from_yaml or [] }}"
-# The cluster's DNS runs on control-plane nodes.
+# The cluster's DNS and metrics-server run on control-plane nodes.
+containerd__metrics: "{{ cluster_metrics_server and inventory_hostname in groups['control_plane'] }}"
 containerd__archives: >-
   {{ ['pause/' ~ lookup('cpkit', 'pause_version') ~ '/pause.tar']
      + (['coredns/' ~ lookup('cpkit', 'coredns_version') ~ '/coredns.tar'] if inventory_hostname in groups['control_plane'] else [])
+     + (['metrics-server/' ~ lookup('cpkit', 'metrics_server_version') ~ '/metrics-server.tar'] if containerd__metrics else [])
      + lookup('cpkit', 'image_files', images=containerd_images) | map('regex_replace', '^', 'images/') | list }}
 # Network plugins inherit it from containerd, and some ask the API by the address of its Service.
 containerd__no_proxy: >-

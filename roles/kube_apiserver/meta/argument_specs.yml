@@ -11,6 +11,21 @@ argument_specs:
         type: str
         default: ""
         description: Audit policy (YAML text) to use instead of cpkit's own.
+      kube_apiserver_authentication:
+        type: list
+        elements: dict
+        default: []
+        description: OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes' AuthenticationConfiguration.
+      kube_apiserver_earlier_issuers:
+        type: list
+        elements: str
+        default: []
+        description: More issuers whose tokens of service accounts are accepted.
+      kube_apiserver_earlier_keys:
+        type: list
+        elements: str
+        default: []
+        description: More public keys, as PEM text, whose tokens of service accounts are accepted.
       cluster_service_cidr:
         type: str
         description: Addresses of Services.

@@ -1,5 +1,7 @@
 ---
 kube_apiserver__pki: /etc/kubernetes/pki
+kube_apiserver__authentication: /etc/kubernetes/authentication.yaml
+kube_apiserver__earlier_keys: /etc/kubernetes/earlier-sa.pub
 kube_apiserver__endpoint: "https://{{ cluster__endpoint_host }}:{{ cluster__endpoint_port }}/readyz"
 kube_apiserver__patience: 5 # seconds for an answer through the endpoint
 kube_apiserver__args:
@@ -13,7 +15,8 @@ kube_apiserver__args:
   audit-log-maxsize: "100"
   audit-log-path: /var/log/kubernetes/audit.log
   audit-policy-file: /etc/kubernetes/audit-policy.yaml
-  authentication-config: /etc/kubernetes/authentication.yaml
+  # The API server does not start with both.
+  authentication-config: "{{ [] if 'oidc-issuer-url' in kube_apiserver_extra_args else kube_apiserver__authentication }}"
   authorization-mode: Node,RBAC
   client-ca-file: "{{ kube_apiserver__pki }}/ca.crt"
   enable-admission-plugins: NodeRestriction,DenyServiceExternalIPs,EventRateLimit
@@ -58,3 +61,9 @@ kube_apiserver__args:
         'TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256', 'TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256'] | join(',') }}
 kube_apiserver__gates: >-
   {{ {'feature-gates': cluster__gates} if cluster_feature_gates else {} }}
+kube_apiserver__flags: "{{ kube_apiserver__args | combine(cluster__emulation, kube_apiserver__gates, kube_apiserver_extra_args) }}"
+# The first issuer is that of new tokens.
+kube_apiserver__tokens:
+  service-account-issuer: "{{ [kube_apiserver__flags['service-account-issuer']] + kube_apiserver_earlier_issuers }}"
+  service-account-key-file: >-
+    {{ [kube_apiserver__flags['service-account-key-file']] + ([kube_apiserver__earlier_keys] if kube_apiserver_earlier_keys else []) }}

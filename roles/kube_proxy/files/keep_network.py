@@ -11,7 +11,8 @@ import subprocess
 import time
 from contextlib import suppress
 
-TABLES = {"kube-proxy": "kube-proxy", "flannel-ipv4": "flannel"}  # of the packet filter, and whose they are
+# Of the packet filter, and whose they are.
+TABLES = {"kube-proxy": "kube-proxy", "flannel-ipv4": "flannel", "cpkit-policy": "cpkit-policy"}
 DEVICE = "flannel.1"
 # What the kernel tells of each change: a family of netlink's messages, and the group as a bit.
 ROUTES, RULES = (socket.NETLINK_ROUTE, 1 << 6), (12, 1 << 6)

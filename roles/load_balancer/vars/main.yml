@@ -1,5 +1,5 @@
 ---
-load_balancer__programs: [haproxy, keepalived, curl]
+load_balancer__programs: "{{ ['haproxy', 'keepalived', 'curl'] + (['openssl'] if cluster_metrics_relay else []) }}"
 load_balancer__missing: "{{ load_balancer__programs | difference(load_balancer__found.files | map(attribute='path') | map('basename')) }}"
 # "ip -brief" begins a line with the interface, or with interface@peer.
 load_balancer__interface: >-

@@ -1,7 +1,8 @@
 ---
 retire__serving: [kube-scheduler.service, kube-controller-manager.service, kube-apiserver.service]
 retire__balancing: [keepalived.service, haproxy.service]
-retire__running_pods: [cpkit-network.service, kubelet.service, kube-proxy.service, flannel.service]
+retire__running_pods:
+  [cpkit-network.service, kubelet.service, kube-proxy.service, flannel.service, cpkit-policy.service, cpkit-metrics.service]
 retire__ctr: "{{ retire__containerd.files[0].path }} --namespace k8s.io"
 # The system's own containerd stays, as something else may use it.
 retire__runtime: "{{ ['containerd.service'] if lock__node.own_runtime | default(false) else [] }}"
@@ -37,7 +38,7 @@ retire__units: >-
 retire__kubelet_paths: >-
   {{ ['/var/lib/kubelet', '/var/lib/cni', '/etc/cni/net.d/*', '/etc/sysctl.d/zz-cpkit.conf',
       '/etc/systemd/system/*.service.d/cpkit-proxy.conf']
-     + ['cpkit-network', 'kubelet', 'kube-proxy', 'flannel'] | map('regex_replace', '^(.*)$', '/etc/systemd/system/\1.service') | list
+     + retire__running_pods | map('regex_replace', '^', '/etc/systemd/system/') | list
      + (retire__runtime_paths if retire__runtime else []) }}
 # etcd's data goes first and the mark of the cluster last, so that half a machine is never taken for a fresh one.
 retire__paths: >-
@@ -51,4 +52,4 @@ retire__paths: >-
       if retire__member else
       ['/etc/kubernetes'] + retire__kubelet_paths if not retire__balancer else
       ['/etc/haproxy/haproxy.cfg', '/etc/haproxy/kubernetes-ca.crt', '/etc/haproxy/reloaded.lua', '/etc/keepalived/keepalived.conf',
-       '/etc/systemd/system/keepalived.service.d/cpkit.conf']) + ['/etc/cpkit'] }}
+       '/etc/haproxy/metrics.pem', '/etc/systemd/system/keepalived.service.d/cpkit.conf']) + ['/etc/cpkit'] }}

@@ -1,0 +1,13 @@
+---
+- name: Install and start the relay of metrics, or remove it
+  cpkit_files:
+    files:
+      - {path: /etc/cpkit/metrics_relay.py, content: "{{ lookup('file', 'metrics_relay.py') }}", mode: "0644"}
+      - {path: /etc/cpkit/metrics.json, content: "{{ metrics_relay__settings | to_nice_json }}\n", mode: "0644"}
+      - path: /etc/systemd/system/cpkit-metrics.service
+        content: "{{ lookup('file', 'cpkit-metrics.service') }}\n"
+        mode: "0644"
+    unit: cpkit-metrics.service
+    absent: "{{ not cluster_metrics_relay }}"
+    on_change: restart # nothing in the cluster depends on it
+  when: cluster_metrics_relay or 'cpkit-metrics' in lock__node.own_units

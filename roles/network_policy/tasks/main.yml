@@ -1,0 +1,22 @@
+---
+- name: Install and start what enforces NetworkPolicies, or remove it
+  cpkit_files:
+    files:
+      - {path: /etc/cpkit/network_policy.py, content: "{{ lookup('file', 'network_policy.py') }}", mode: "0644"}
+      - path: /etc/systemd/system/cpkit-policy.service
+        content: "{{ lookup('template', 'cpkit-policy.service.j2') }}"
+        mode: "0644"
+    unit: cpkit-policy.service
+    absent: "{{ not cluster__policies }}"
+    on_change: restart # its rules stay meanwhile
+  register: network_policy__unit
+  when: cluster__policies or 'cpkit-policy' in lock__node.own_units
+
+- name: Wait until its rules are written
+  ansible.builtin.command: nft list table ip cpkit-policy
+  register: network_policy__rules
+  until: network_policy__rules is success
+  retries: 30
+  delay: 1
+  changed_when: false
+  when: cluster__policies and network_policy__unit is changed
