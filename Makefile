@@ -6,6 +6,7 @@
 #                    writes docs/conformance.md. make certification: one spec at a time, for hours
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
 # make versions   which versions are newer than those in cpkit/versions.yml; needs Go
+# make pictures   draws docs/health.svg again
 # make clean  take the labs down and remove what make built
 
 # The first that runs and is new enough: a version manager's shim may be on PATH and name an interpreter that is not there.
@@ -18,7 +19,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # Where it is set, every call of cpkit compiles cpkit anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions
+.PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions pictures
 
 setup: system $(VENV)/.installed
 
@@ -93,9 +94,12 @@ etcd-stubs:
 versions: $(VENV)/.installed
 	$(BIN)/python scripts/versions.py
 
+pictures: $(VENV)/.installed
+	$(BIN)/python -m scripts.pictures
+
 bench: upgrade-artifacts
 	$(BIN)/python -m bench
 
 clean:
-	-[ ! -x $(BIN)/cpkit ] || $(BIN)/cpkit lab down --all
+	-[ ! -x $(BIN)/cpkit ] || $(BIN)/cpkit lab down --all --yes
 	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache

@@ -49,3 +49,9 @@ def lock_file(path: Path, on_wait: Callable[[], None]) -> Iterator[None]:
             on_wait()
             fcntl.flock(file, fcntl.LOCK_EX)
         yield
+
+
+def named_inventories() -> tuple[list[str], list[str]]:
+    """The inventories that are found by a name alone: those under ./inventories, and those of labs."""
+    here = sorted(path.parent.name for path in Path("inventories").glob("*/hosts.y*ml"))
+    return here, sorted(path.parents[1].name for path in (state_dir() / "labs").glob("*/inventory/hosts.y*ml"))

@@ -268,7 +268,9 @@ def _open_s3(location: str) -> Store:
         from botocore.exceptions import BotoCoreError
         from s3fs import S3FileSystem
     except ImportError as error:
-        raise UsageError("a store in S3 needs the package s3fs", hint="Install it: pip install 'cpkit[s3]'") from error
+        raise UsageError(
+            "a store in S3 needs the package s3fs", hint="In cpkit's checkout: pip install '.[s3]'"
+        ) from error
 
     parts = urlsplit(location)
     options = dict(parse_qsl(parts.query))

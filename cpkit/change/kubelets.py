@@ -16,6 +16,7 @@ from cpkit.health.kubelets import unready_nodes
 from cpkit.health.quorum import join
 from cpkit.inventory.spec import Cluster
 from cpkit.kube import kubectl
+from cpkit.run import Listener
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import DRAINED, Snapshot
 from cpkit.versions import Version
@@ -190,6 +191,13 @@ def drain(cluster: Cluster, names: Sequence[str], *, selector: str = "") -> None
         raise
 
 
+def name_budgets(cluster: Cluster, names: Collection[str], listener: Listener) -> None:
+    """Say which PodDisruptionBudgets a drain will wait for; one Pod stands for all of a budget."""
+    held = {(each.namespace, each.budget): each for each in read_held_pods(cluster) if each.node in names}
+    for each in held.values():
+        listener.say(f"Waiting for up to {DRAIN_TIMEOUT * len(names) / 60:.0f} minutes: {each.words} yet")
+
+
 def _cordon(cluster: Cluster, names: Sequence[str], *, cordon: bool) -> None:
     """Cordon Nodes or uncordon them; a mark tells this from the user's own cordon, also after this run was killed."""
     change = {"metadata": {"annotations": {DRAINED: "true" if cordon else None}}, "spec": {"unschedulable": cordon}}
@@ -311,6 +319,7 @@ def change_kubelets(
         with plays.step(f"{verb} kubelet on {join(batch)}", nodes=batch, kind=f"{verb} kubelet"):
             require_evicted_back(cluster, besides=batch)  # of an earlier run
             _note_ready(cluster, batch)
+            name_budgets(cluster, batch, plays.listener)
             drain(cluster, batch, selector=NOT_OPERATOR)
             try:
                 if batch[0] in static:

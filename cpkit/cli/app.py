@@ -3,6 +3,7 @@
 import resource
 import sys
 from contextlib import suppress
+from difflib import get_close_matches
 from importlib import import_module
 from typing import Any
 
@@ -40,6 +41,8 @@ COMMANDS = {
     "unlock": ("runs", "Release the lock of a dead run."),
     "artifacts": ("artifacts", "Fetch, verify and export the binaries and images of nodes."),
     "lab": ("lab", "Labs of containers that behave like machines."),
+    "completion": ("about", "Print what makes Tab work in bash, zsh or fish."),
+    "version": ("about", "Print cpkit's version, and those that it installs."),
 }
 
 
@@ -52,11 +55,16 @@ class LazyGroup(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
         """A command's name and help, which is enough to list it."""
-        return TyperCommand(cmd_name, help=COMMANDS[cmd_name][1]) if cmd_name in COMMANDS else None
+        return TyperCommand(cmd_name, short_help=COMMANDS[cmd_name][1]) if cmd_name in COMMANDS else None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """The command that is called or completed, imported now."""
-        name, command, rest = super().resolve_command(ctx, earlier.translate(args))
+        args = earlier.translate(args)
+        if args[0] == "help":
+            args = [*args[1:], "--help"]
+        if not ctx.resilient_parsing and args[0] not in COMMANDS and (close := get_close_matches(args[0], COMMANDS, 1)):
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {close[0]!r}?")
+        name, command, rest = super().resolve_command(ctx, args)
         if name:
             app = getattr(import_module(f"cpkit.cli.{COMMANDS[name][0]}"), f"{name.replace('-', '_')}_app")
             command = typer.main.get_command(app)
@@ -71,6 +79,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     help="Deploy and maintain highly available Kubernetes clusters.",
     pretty_exceptions_enable=False,
+    rich_markup_mode=None,
 )
 
 

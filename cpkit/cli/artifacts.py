@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from cpkit.cli.options import OutputOption, echo, examples, new_app, run_view
+from cpkit.cli.options import OutputFormat, OutputOption, echo, examples, new_app, print_result, run_view
 from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ def fetch(
     only: OnlyOption = None,
     image: ImagesOption = [],  # noqa: B006
     inventory: ClusterOption = "",
+    output: OutputOption = "table",
 ) -> None:
     """Download binaries into the cache and verify their checksums.
 
@@ -64,16 +65,20 @@ def fetch(
 
     wanted = Wanted(version, etcd_version, arch or "", only, image, inventory)
     try:
-        entries = _fetch(wanted, source, older_source=True)
+        entries = _fetch(wanted, source, output, older_source=True)
     except NotThere as error:
         if version or inventory:
             raise
         try:  # a bundle of an earlier release has the version that was the default then
-            entries = _fetch(replace(wanted, versions=[str(version_table().unnamed)]), source, older_source=True)
+            entries = _fetch(
+                replace(wanted, versions=[str(version_table().unnamed)]), source, output, older_source=True
+            )
         except NotThere:
             raise error from None
-    for entry in entries:
-        echo(f"{entry.target}: {len(entry.binaries)} binaries, {_size(entry.size)}, in {entry.directory}")
+    lines = (
+        f"{each.target}: {len(each.binaries)} binaries, {_size(each.size)}, in {each.directory}" for each in entries
+    )
+    print_result(output, "\n".join(lines), artifacts=[*map(_entry_json, entries)])
 
 
 @artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
@@ -136,21 +141,23 @@ def export(
     only: OnlyOption = None,
     image: ImagesOption = [],  # noqa: B006
     inventory: ClusterOption = "",
+    output: OutputOption = "table",
 ) -> None:
     """Write a bundle for machines without internet access; fetch what the cache lacks."""
     from cpkit.binaries.cache import OwnImage
     from cpkit.binaries.fetch import export
 
-    entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source)
-    with run_view() as view:
+    entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
+    with run_view(output) as view:
         export(entries, destination, view)
-    echo(f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}")
-    names = [entry.target.product.title for entry in entries if isinstance(entry.target, OwnImage)]
-    if names:
-        echo(f"For the nodes to import the images, set in the inventory:\n  artifacts_source: /PATH/{destination.name}")
-        echo(f"  containerd_images: {json.dumps(names)}")
-    else:
-        echo(f"On the other machine: cpkit artifacts fetch --source {destination.name}")
+    then = f"On the other machine: cpkit artifacts fetch --source {destination.name}"
+    if names := [entry.target.product.title for entry in entries if isinstance(entry.target, OwnImage)]:
+        then = (
+            f"For the nodes to import the images, set in the inventory:\n  artifacts_source: /PATH/{destination.name}"
+        )
+        then += f"\n  containerd_images: {json.dumps(names)}"
+    text = f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}\n{then}"
+    print_result(output, text, bundle=destination, artifacts=[_target_json(entry.target) for entry in entries])
 
 
 @dataclass(frozen=True)
@@ -165,7 +172,7 @@ class Wanted:
     inventory: str
 
 
-def _fetch(wanted: Wanted, source: str, *, older_source: bool = False) -> "list[Entry]":
+def _fetch(wanted: Wanted, source: str, output: OutputFormat, *, older_source: bool = False) -> "list[Entry]":
     """Fetch what is wanted; with `older_source`, a mirror may lack what earlier releases did not install."""
     from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, RUNC
     from cpkit.binaries.fetch import OPEN, NotThere, Registries, fetch, image_targets
@@ -184,7 +191,7 @@ def _fetch(wanted: Wanted, source: str, *, older_source: bool = False) -> "list[
         raise UsageError(f"--image: {error}") from error
     targets = [target for text in wanted.versions or [""] for target in _version_targets(text, wanted)]
     targets = [*images, *(target for target in targets if wanted.only in {None, target.product.name})]
-    with run_view() as view:
+    with run_view(output) as view:
         for each in dict.fromkeys(targets):
             try:
                 entries.append(fetch(each, source=source, progress=view, registries=registries))

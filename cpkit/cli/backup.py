@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.table import Table
 
+from cpkit.cli import complete
 from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
@@ -30,6 +31,7 @@ from cpkit.cli.options import (
     load_cluster,
     new_app,
     print_result,
+    read_secret,
     run_view,
     split_names,
 )
@@ -46,7 +48,9 @@ if TYPE_CHECKING:
     from cpkit.operations.restore.restore import RestoreResult
     from cpkit.run import Listener
 
-NameArgument = Annotated[str, typer.Argument(metavar="BACKUP", help="The backup's name, or latest.")]
+NameArgument = Annotated[
+    str, typer.Argument(metavar="BACKUP", help="The backup's name, or latest.", autocompletion=complete.backups)
+]
 StoreOption = Annotated[
     str,
     typer.Option(
@@ -164,7 +168,7 @@ def _key_of(manifest: "Manifest", key: "DecryptWith", *, allow_unencrypted: bool
 
 
 def _ask_passphrase(*, new: bool) -> str:
-    text = str(typer.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
+    text = read_secret("passphrase", "Pass --passphrase-file FILE.", twice=new)
     if new and len(text) < PASSPHRASE_LENGTH:
         raise UsageError(f"the passphrase is shorter than {PASSPHRASE_LENGTH} characters")
     return text

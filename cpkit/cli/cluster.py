@@ -95,6 +95,9 @@ def init(
         key=key,
         kubernetes_version=kubernetes_version,
     )
+    names = [name for name, _ in (*request.control_plane, *request.load_balancers, *request.workers)]
+    if twice := next((name for name in names if names.count(name) > 1), None):
+        raise UsageError(f"the name {twice} is given twice", hint="Each machine has a name of its own, and one role.")
     directory = create_inventory(request)
     named = directory.name if directory.parent.name == "inventories" and "/" not in target else str(directory)
     echo(f"""Wrote {directory}/hosts.yml and {directory}/group_vars/all.yml.
@@ -496,7 +499,7 @@ def reset(
 
 
 def _reset_summary(inventory: str, name: str, done: "ResetResult") -> str:
-    from cpkit.operations.reset import ASIDE
+    from cpkit.operations.reset import ASIDE, LEFT
 
     if not done.done:
         return f"{done.plan}\n\nDry run: nothing was changed.\nEquivalent Ansible command: {done.command}"
@@ -505,6 +508,8 @@ def _reset_summary(inventory: str, name: str, done: "ResetResult") -> str:
     return "\n".join(
         [
             *lines,
+            "On the machines stay, until you remove them:",
+            *(f"  {what:27}{command}" for what, command in LEFT.items()),
             f"To create a new cluster on the same machines: cpkit bootstrap -i {quote(inventory)}",
             f"Run directory: {done.directory}",
             f"Equivalent Ansible command: {done.command}",

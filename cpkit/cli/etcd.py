@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import complete
 from cpkit.cli.backup import IdentityOption, LostOption, PassphraseFileOption, StoreOption, store_location_of
 from cpkit.cli.options import (
     AskBecomePassOption,
@@ -16,6 +17,7 @@ from cpkit.cli.options import (
     OutputOption,
     YesOption,
     confirm_by_name,
+    confirm_on_terminal,
     confirm_with,
     echo,
     examples,
@@ -25,7 +27,7 @@ from cpkit.cli.options import (
     run_view,
     split_names,
 )
-from cpkit.errors import UsageError
+from cpkit.errors import UsageError, require_known
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -253,6 +255,7 @@ def alarms(
     inventory: InventoryOption,
     *,
     disarm: Annotated[bool, typer.Option("--disarm", help="Disarm them, unless their cause persists.")] = False,
+    yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
@@ -266,6 +269,7 @@ def alarms(
     cluster = load_cluster(inventory, ask_become_pass)
     complete = True
     if disarm:
+        confirm_on_terminal("This disarms etcd's alarms, unless their cause persists.", yes=yes)
         view = run_view(output)
         with etcd_change(cluster, "etcd-disarm", view) as change, change.step("Disarm the alarms"):
             raised = etcd_maintenance.disarm_alarms(change.members)
@@ -285,9 +289,10 @@ def alarms(
 
 @etcd_app.command(epilog=examples("cpkit etcd move-leader cp2 -i prod"))
 def move_leader(
-    to: Annotated[str, typer.Argument(metavar="NODE", help="The new leader.")],
+    to: Annotated[str, typer.Argument(metavar="NODE", help="The new leader.", autocompletion=complete.nodes)],
     inventory: InventoryOption,
     *,
+    yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
@@ -295,7 +300,10 @@ def move_leader(
     from cpkit.operations import etcd_maintenance
     from cpkit.operations.etcd_maintenance import etcd_change
 
-    with etcd_change(load_cluster(inventory, ask_become_pass), "etcd-move-leader", run_view(output)) as change:
+    cluster = load_cluster(inventory, ask_become_pass)
+    require_known([to], cluster.members, "a member of etcd")
+    confirm_on_terminal(f"This makes {to} the leader of etcd. A write that is on its way may fail.", yes=yes)
+    with etcd_change(cluster, "etcd-move-leader", run_view(output)) as change:
         with change.step(f"Move leadership to {to}"):
             moved = etcd_maintenance.move_leader(change.members, to)
         change.run.report(handover=asdict(moved))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from cpkit.cli import complete
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
@@ -33,7 +34,7 @@ WATCH_EVERY = 2.0  # seconds
 HEALTH_EXAMPLES = examples(
     "cpkit health -i prod",
     "cpkit health -i prod --watch",
-    "cpkit health -i prod -o prometheus > /var/lib/node_exporter/cpkit.prom",
+    "cpkit health -i prod -o prometheus > cpkit.new; mv cpkit.new cpkit.prom",
     note="Exit code: 0 healthy, 3 not healthy, 4 unknown.",
 )
 
@@ -122,7 +123,9 @@ def gate(
         Literal["before", "after"],
         typer.Argument(help="before: may the node go down now? after: is it back and healthy?"),
     ],
-    node: Annotated[str, typer.Argument(metavar="NODE", help="A node of the inventory.")],
+    node: Annotated[
+        str, typer.Argument(metavar="NODE", help="A node of the inventory.", autocompletion=complete.nodes)
+    ],
     inventory: InventoryOption,
     *,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to keep trying until the answer is yes.")] = 0.0,

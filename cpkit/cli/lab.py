@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from cpkit.cli.options import OutputOption, echo, examples, new_app, run_view
+from cpkit.cli.options import OutputOption, YesOption, confirm_on_terminal, echo, examples, new_app, run_view
 from cpkit.errors import CpkitError, UsageError
 
 if TYPE_CHECKING:
@@ -72,6 +72,7 @@ def down(
     *,
     every: Annotated[bool, typer.Option("--all", help="Every lab on this machine.")] = False,
     image: Annotated[bool, typer.Option("--image", help="Delete the cached base image, too.")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Delete a lab: its containers, network, keys and inventory."""
     from cpkit.lab.containers import all_names, down
@@ -79,7 +80,10 @@ def down(
 
     if name and every:
         raise UsageError("name a lab or pass --all, not both")
-    for lab in all_names() if every else (name or "lab",):
+    names = all_names() if every else (name or "lab",)
+    if every and names:
+        confirm_on_terminal(f"This deletes every lab on this machine: {', '.join(names)}", yes=yes)
+    for lab in names:
         with run_view() as view:
             deleted = down(lab, _progress(view))
         if deleted:

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import complete
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
@@ -71,7 +72,9 @@ def add(
 @node_app.command(epilog=examples("cpkit node remove -i prod cp5 cp4", "cpkit node remove -i prod cp3 --dry-run"))
 def remove(
     inventory: InventoryOption,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Nodes of the inventory.")],
+    nodes: Annotated[
+        list[str], typer.Argument(metavar="NODE...", help="Nodes of the inventory.", autocompletion=complete.nodes)
+    ],
     *,
     allow_degraded: AllowDegradedOption = False,
     yes: YesOption = False,
@@ -95,13 +98,15 @@ def remove(
 @node_app.command(
     epilog=examples(
         "cpkit node replace -i prod cp2",
-        "cpkit node replace -i prod cp2 --address 192.0.2.32",
+        "cpkit node replace -i prod cp2 --address 192.0.2.14",
         "cpkit node replace -i prod cp2 --abandon-data",
     )
 )
 def replace(
     inventory: InventoryOption,
-    node: Annotated[str, typer.Argument(metavar="NODE", help="A node of the inventory.")],
+    node: Annotated[
+        str, typer.Argument(metavar="NODE", help="A node of the inventory.", autocompletion=complete.nodes)
+    ],
     *,
     address: Annotated[
         str, typer.Option("--address", metavar="ADDRESS", help="Address of the new machine, if it has another one.")

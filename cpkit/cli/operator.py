@@ -10,6 +10,8 @@ from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
     InventoryOption,
+    OutputFormat,
+    OutputOption,
     YesOption,
     confirm_by_name,
     confirm_with,
@@ -17,6 +19,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_result,
     run_view,
 )
 from cpkit.errors import UsageError
@@ -50,6 +53,7 @@ def install(
     ] = True,
     yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
 ) -> None:
     """Install the operator, or bring it up to date; a second run changes nothing.
 
@@ -62,28 +66,32 @@ def install(
         raise UsageError("which image is to run?", hint="Build it from cpkit's Containerfile, and name it with --image")
     cluster = load_cluster(inventory, ask_become_pass, instead="run cpkit by cron, as docs/backup.md shows")
     options = OperatorOptions(image, manifests)
-    with run_view() as view:
+    with run_view(output) as view:
         changed = install_operator(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    print_installed(changed)
+    print_installed(changed, output)
 
 
-def print_installed(changed: tuple[str, ...]) -> None:
+def print_installed(changed: tuple[str, ...], output: OutputFormat = "table") -> None:
     """Say what an installation has changed, and what to look at."""
-    echo("\n".join(["", *(changed or ("Nothing was to be changed.",))]))
-    echo("\nNext: kubectl -n cpkit get controlplane,backupschedules,backups")
+    then = "Next: kubectl -n cpkit get controlplane,backupschedules,backups"
+    print_result(output, "\n".join(["", *(changed or ("Nothing was to be changed.",)), "", then]), changed=changed)
 
 
 @operator_app.command(epilog=examples("cpkit operator uninstall -i prod"))
 def uninstall(
-    inventory: InventoryOption, *, confirm: ConfirmOption = "", ask_become_pass: AskBecomePassOption = False
+    inventory: InventoryOption,
+    *,
+    confirm: ConfirmOption = "",
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
 ) -> None:
     """Remove the operator, its custom resources and its user on every machine. Backups stay in their stores."""
     from cpkit.operations.operator import uninstall_operator
 
     cluster = load_cluster(inventory, ask_become_pass, instead="run cpkit by cron, as docs/backup.md shows")
-    with run_view() as view:
+    with run_view(output) as view:
         uninstall_operator(cluster, view, confirm=confirm_by_name(view, cluster.name, confirm))
-    echo(f"\nThe operator was removed from {cluster.name}.")
+    print_result(output, f"\nThe operator was removed from {cluster.name}.", cluster=cluster.name)
 
 
 @operator_app.command(
@@ -116,6 +124,6 @@ def run(
         from cpkit.operator.run import run_replica
     except ImportError as error:
         raise UsageError(
-            f"the operator needs more packages: {error}", hint="Install them: pip install 'cpkit[operator]'"
+            f"the operator needs more packages: {error}", hint="In cpkit's checkout: pip install '.[operator]'"
         ) from error
     run_replica(kubeconfig, port)

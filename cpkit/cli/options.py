@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 import typer
 from typer.core import TyperCommand
 
+from cpkit.cli import complete
 from cpkit.errors import Interrupted, Refused, UsageError, visible
 
 if TYPE_CHECKING:
@@ -26,7 +27,9 @@ InventoryOption = Annotated[
         "-i",
         help="Inventory directory, the name of a lab, or a name under ./inventories.",
         envvar="CPKIT_INVENTORY",
+        metavar="NAME|PATH",
         show_default=True,
+        autocompletion=complete.inventories,
     ),
 ]
 OutputOption = Annotated[
@@ -59,6 +62,10 @@ class Command(TyperCommand):
             )
         return super().parse_args(ctx, args)
 
+    def get_short_help_str(self, limit: int = 45) -> str:  # noqa: ARG002
+        """Its first sentence, whole."""
+        return super().get_short_help_str(sys.maxsize)
+
 
 class App(typer.Typer):
     def command(self, name: str | None = None, **settings: Any) -> Callable[[Function], Function]:
@@ -71,14 +78,14 @@ def new_app(text: str | None = None) -> typer.Typer:
         help=text,
         no_args_is_help=text is not None,
         add_completion=False,
-        rich_markup_mode="markdown",
+        rich_markup_mode=None,  # a table would cut the names of options short
         context_settings={"help_option_names": ["-h", "--help"]},
     )
 
 
 def examples(*lines: str, note: str = "") -> str:
     """Format the examples below a command's help."""
-    return "\n\n".join([f"{note} Examples:".strip(), *(f"- `{line}`" for line in lines)])
+    return "\n".join([f"{note}\n\n\b\nExamples:", *(f"  {line}" for line in lines)]).lstrip("\n")
 
 
 def split_names(given: list[str] | None) -> frozenset[str]:
@@ -125,7 +132,19 @@ def load_cluster(inventory: str, ask: bool, *, instead: str = "", kubespray: str
 
 def sudo_password(ask: bool) -> str:
     """Prompt for the sudo password if asked to."""
-    return str(typer.prompt("sudo password", hide_input=True, err=True)) if ask else ""
+    other_way = "Set ansible_become_password in the inventory, encrypted with ansible-vault."
+    return read_secret("sudo password", other_way) if ask else ""
+
+
+def read_secret(what: str, other_way: str, *, twice: bool = False) -> str:
+    """Ask for a secret on the terminal; without one, it is the first line of standard input."""
+    try:
+        Path("/dev/tty").open().close()
+    except OSError:
+        if line := sys.stdin.readline().rstrip("\n"):
+            return line
+        raise UsageError(f"no terminal to ask for the {what} on", hint=other_way) from None
+    return str(typer.prompt(what, hide_input=True, confirmation_prompt=twice, err=True))
 
 
 def run_view(output: OutputFormat = "table") -> "TextView | JsonView":
@@ -138,6 +157,12 @@ def run_view(output: OutputFormat = "table") -> "TextView | JsonView":
 def confirm_with(view: "TextView | JsonView", *, yes: bool) -> "Confirm":
     """Show a plan, and refuse to continue unless the user agrees."""
     return _confirmation(view, lambda: typer.confirm("Continue?", err=True), given=yes, flag="--yes")
+
+
+def confirm_on_terminal(plan: str, *, yes: bool) -> None:
+    """Ask before a small change, but never where a script calls it."""
+    if not yes and sys.stdin.isatty() and sys.stdout.isatty():
+        confirm_with(run_view(), yes=False)(plan)
 
 
 def confirm_by_name(view: "TextView | JsonView", name: str, given: str) -> "Confirm":

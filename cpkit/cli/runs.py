@@ -19,6 +19,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_result,
     run_view,
 )
 from cpkit.errors import UsageError
@@ -202,7 +203,13 @@ unlock_app = new_app()
 
 
 @unlock_app.command(epilog=examples("cpkit unlock -i prod", "cpkit unlock -i prod --yes"))
-def unlock(inventory: InventoryOption, *, yes: YesOption = False, ask_become_pass: AskBecomePassOption = False) -> None:
+def unlock(
+    inventory: InventoryOption,
+    *,
+    yes: YesOption = False,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
     """Release the cluster's lock after a run has died.
 
     Not needed to resume your own run. Make sure that the run is dead: two runs at once can break a cluster.
@@ -213,7 +220,7 @@ def unlock(inventory: InventoryOption, *, yes: YesOption = False, ask_become_pas
     cluster = load_cluster(inventory, ask_become_pass)
     held = [holder for holder in lock_holders(cluster).values() if holder]
     if not held:
-        echo(f"{cluster.name} is not locked.")
+        print_result(output, f"{cluster.name} is not locked.", released=[])
         return
     lines = [
         f"  {each.node}: {each.owner}, since {format_time(each.since)}" if each.owner else f"  {each.node}: unknown"
@@ -222,4 +229,4 @@ def unlock(inventory: InventoryOption, *, yes: YesOption = False, ask_become_pas
     text = f"This releases the lock of {cluster.name}. Make sure that this run is dead:"
     confirm_with(run_view(), yes=yes)("\n".join([text, *lines]))
     release_locks(cluster, held)
-    echo("The lock is released.")
+    print_result(output, "The lock is released.", released=[each.node for each in held])

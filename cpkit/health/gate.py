@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from cpkit.errors import require_known
 from cpkit.health.certificates import RETURN
 from cpkit.health.checks import CHECKS, Finding, Verdict, fail, gate_checks, judge, ok, unknown
-from cpkit.health.quorum import join, membership
+from cpkit.health.quorum import State, join, membership
 from cpkit.snapshot.agent import UNITS
 from cpkit.snapshot.model import NodeFacts, Snapshot
 
@@ -74,8 +74,10 @@ def format_tolerance(snapshot: Snapshot) -> str:
 
 
 def stoppable_nodes(snapshot: Snapshot) -> tuple[str, ...]:
-    """The control-plane nodes whose gate is open, in the order of the arithmetic."""
-    nodes = (name for name in membership(snapshot).stoppable if name in snapshot.names)
+    """The control-plane nodes that are up and whose gate is open, in the order of the arithmetic."""
+    members = membership(snapshot)
+    down = {each.name for each in members.members if each.state in {State.SILENT, State.SICK}}
+    nodes = (name for name in members.stoppable if name in snapshot.names and name not in down)
     return tuple(name for name in nodes if not any(found.blocks for found in gate_before(snapshot, name)))
 
 

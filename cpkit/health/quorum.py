@@ -89,7 +89,7 @@ class Membership:
         if not self.has_quorum:
             return f"no quorum: {count}, {self.quorum} needed{self._absent()}"
         offered = self.stoppable if stoppable is None else stoppable
-        safe = f"safe to take down: {offered[0]}" if offered else "none is safe to take down"
+        safe = f"safe to take down: {offered[0]}" if offered and not self._absent() else "none is safe to take down"
         return f"{count}: {self.tolerance}{self._absent()}; {safe}"
 
     def _absent(self) -> str:

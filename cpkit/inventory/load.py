@@ -35,7 +35,7 @@ from cpkit.inventory.spec import (
     parse_endpoint,
 )
 from cpkit.inventory.vault import HINT, MARKS, decrypted, hide, open_vaults, vault_ids
-from cpkit.paths import ansible_root, state_dir
+from cpkit.paths import ansible_root, named_inventories, state_dir
 
 HOSTS_FILES = ("hosts.yml", "hosts.yaml")
 MAX_NODES = 7
@@ -237,7 +237,7 @@ def require_odd_control_plane(count: int) -> None:
     """Refuse to begin with an even number of control-plane nodes; a running cluster may pass through one."""
     if count and count % 2 == 0:
         raise UsageError(
-            f"group 'control_plane' has {count} hosts, which tolerate no more failures than {count - 1}",
+            f"{count} control-plane nodes are no safer than {count - 1}: etcd needs {count // 2 + 1} of them to be up",
             hint="Use 1, 3, 5 or 7. To grow a running cluster: cpkit node add; to shrink it: cpkit node remove",
         )
 
@@ -250,8 +250,7 @@ def did_you_mean(word: str, known: Iterable[str], *, otherwise: str = "") -> str
 def find_hosts_file(named: str | Path) -> Path:
     """Return the absolute path of a hosts file, given itself, its directory, or the name of an inventory or lab."""
     text, labs, ours = str(named), state_dir() / "labs", Path("inventories")
-    here = sorted(path.parent.name for path in ours.glob("*/hosts.y*ml"))
-    up = sorted(path.parents[1].name for path in labs.glob("*/inventory/hosts.y*ml"))
+    here, up = named_inventories()
     known = [f"Under ./inventories: {', '.join(here)}."] if here else []
     known += [f"Labs: {', '.join(up)}."] if up else []
     hint = " ".join([*known, "Write a new one: cpkit init NAME --help"])

@@ -63,7 +63,7 @@ def find_engine() -> Engine:
         from python_on_whales import DockerClient
     except ImportError as error:
         raise CpkitError(
-            "the lab needs the Python package python-on-whales", hint="Install it: pip install 'cpkit[lab]'"
+            "the lab needs the Python package python-on-whales", hint="In cpkit's checkout: pip install '.[lab]'"
         ) from error
     # crun refuses to start a privileged systemd container beside cgroup v1 controllers.
     podman = ["podman"] if CGROUP2.exists() else ["podman", "--runtime", "runc"]

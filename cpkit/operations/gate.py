@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from cpkit.errors import Exit
-from cpkit.health.checks import Finding, exit_code, group_findings, wait_until_healthy
+from cpkit.errors import Exit, require_known
+from cpkit.health.checks import CHECKS, Finding, exit_code, group_findings, wait_until_healthy
 from cpkit.health.gate import gate_after, gate_before
 from cpkit.health.kubelets import unready_nodes
 from cpkit.inventory.spec import Cluster
@@ -28,6 +28,9 @@ class Question:
 
 def ask_gate(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
     """The findings of the last look; UsageError when there is no such node or check."""
+    names = dict.fromkeys([*(node.name for node in cluster.nodes), *cluster.members])
+    require_known([asked.node], names, "a node of the inventory")
+    require_known(asked.ignore, CHECKS, "a check")
 
     def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
         if asked.stage == "before":

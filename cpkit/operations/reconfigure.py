@@ -169,8 +169,8 @@ PUT_BACK = "Put it back in the inventory."
 NEW_CLUSTER = f"{PUT_BACK} To have another one, create a new cluster and move the workloads."
 MEMBERS = "Nodes change by cpkit node add, remove and replace."
 ENDPOINT = (
-    f"{PUT_BACK} All clients use it. To serve another name or address, add it to cluster_extra_sans, point it at the\n"
-    "  load balancers and move the clients; make it the endpoint once no client uses the old one."
+    f"{PUT_BACK} All nodes use it. To serve clients another name or address, add it to cluster_extra_sans, and\n"
+    "  point it at the load balancers."
 )
 
 

@@ -17,6 +17,16 @@ from cpkit.snapshot.collect import collect_until
 from cpkit.snapshot.model import Snapshot
 
 ASIDE = "/var/lib/cpkit/aside"  # role retire makes a dated folder in it
+# What a reset leaves on the machines, and the command that removes it.
+LEFT = {
+    "the old data and keys": "rm -r /var/lib/cpkit, and on other disks what it links to",
+    "programs": "rm -r /opt/cpkit",
+    "images": "rm -r /var/lib/containerd /etc/containerd, unless something else uses containerd",
+    "audit logs, logs of Pods": "rm -r /var/log/kubernetes /var/log/pods /var/log/containers",
+    "the user etcd": "userdel etcd",
+    "packages of balancers": "apt-get remove haproxy keepalived",
+    "rules and routes for Pods": "reboot",
+}
 REACHABLE_TIMEOUT = 75.0  # seconds; a busy machine is not dead
 
 

@@ -1,12 +1,18 @@
 """Every command can be called, and the confirmation of a plan."""
 
 import io
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from cpkit.cli.app import COMMANDS, app
 from cpkit.cli.options import confirm_by_name, confirm_with, run_view
 from cpkit.errors import Refused
+from cpkit.paths import ansible_root
 from tests.contract.cli import invoke
 
 
@@ -29,3 +35,53 @@ def test_only_a_plan_that_the_user_agrees_to_is_carried_out(monkeypatch: pytest.
     for confirm in (by_yes, by_yes, by_name):
         with pytest.raises(Refused, match="not confirmed"):
             confirm("the plan")
+
+
+def cpkit(*words: str, folder: Path | None = None, **variables: str) -> "subprocess.CompletedProcess[str]":
+    """Run the command without a terminal."""
+    argv, environment = [str(Path(sys.executable).with_name("cpkit")), *words], os.environ | variables
+    return subprocess.run(
+        argv, input="", cwd=folder, env=environment, start_new_session=True, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "said"),
+    [
+        ("helth", 2, "Did you mean 'health'?"),
+        ("help node replace", 0, "--abandon-data"),
+        ("version", 0, "Kubernetes 1.37."),
+        ("completion fish", 0, "complete --command cpkit"),
+        ("rotate-certs --help", 0, "--pause-before-distrust / --distrust-now"),
+        ("health -i example -K", 2, "Set ansible_become_password"),
+        ("gate before cp9 -i example", 2, "'cp9' is not a node"),
+        ("upgrade plan -i example --to 1.2", 2, "Kubernetes 1.2 is not supported"),
+        ("etcd move-leader wk1 -i example", 2, "'wk1' is not a member"),
+        ("init new --control-plane a=192.0.2.1 --worker a=192.0.2.2 --endpoint 192.0.2.1", 2, "a is given twice"),
+    ],
+)
+def test_a_newcomer_is_helped(words: str, code: int, said: str, folder: Path) -> None:
+    done = cpkit(*words.split(), folder=folder, COLUMNS="80")
+    assert (done.returncode, said in done.stdout + done.stderr) == (code, True), done.stdout + done.stderr
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A folder with the example inventory, whose ssh connects nowhere."""
+    shutil.copytree(ansible_root() / "inventories", tmp_path / "inventories")
+    with (tmp_path / "inventories/example/group_vars/all.yml").open("a") as file:
+        file.write("ansible_ssh_common_args: -o ProxyCommand=false\n")
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("line", "offered"),
+    [
+        ("health -i ex", ["example"]),
+        ("node remove -i example wk", ["wk1", "wk2"]),
+        ("backup show -i example l", ["latest"]),
+    ],
+)
+def test_tab_offers_inventories_nodes_and_backups(line: str, offered: list[str], folder: Path) -> None:
+    typed = {"COMP_WORDS": f"cpkit {line}", "COMP_CWORD": str(len(line.split()))}
+    assert cpkit(folder=folder, _CPKIT_COMPLETE="complete_bash", **typed).stdout.split() == offered

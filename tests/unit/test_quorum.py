@@ -140,7 +140,7 @@ H, S, L = State.HEALTHY, State.SILENT, State.LEARNER
         (voters(H, H, H, leader="cp1"), "3 voters, 3 healthy: tolerates 1 failure; safe to take down: cp2"),
         (
             voters(H, H, S, leader="cp1"),
-            "3 voters, 2 healthy: tolerates no failure (cp3 unreachable); safe to take down: cp3",
+            "3 voters, 2 healthy: tolerates no failure (cp3 unreachable); none is safe to take down",
         ),
         (voters(H, S, S), "no quorum: 3 voters, 1 healthy, 2 needed (cp2 and cp3 unreachable)"),
         (voters(H, H, H, H, H, leader="cp3"), "5 voters, 5 healthy: tolerates 2 failures; safe to take down: cp1"),

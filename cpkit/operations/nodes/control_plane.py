@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from cpkit.change.binaries import fetch_binaries
-from cpkit.change.kubelets import drain, runs_pods
+from cpkit.change.kubelets import drain, name_budgets, runs_pods
 from cpkit.change.members import hand_over_leadership, members_over_ssh
 from cpkit.change.refusals import require_drainable
 from cpkit.change.stage import refuse_taken_names, refuse_unknown_members
@@ -233,6 +233,7 @@ def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[Mem
     with change.locked(present):
         if serving := [name for name in names if name in healthy and runs_pods(snapshot, name)]:
             with change.step(f"Drain {join(serving)}", nodes=serving):
+                name_budgets(change.cluster, serving, change.listener)
                 drain(change.cluster, serving)
         dead = set(names) - healthy
         remove_members(dead, dead)

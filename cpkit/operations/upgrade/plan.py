@@ -143,8 +143,10 @@ def read_and_plan(
     cluster: Cluster, options: UpgradeOptions, target: Target | None = None
 ) -> tuple[Snapshot, UpgradePlan]:
     """Read the cluster and plan the first step to what the user asked for, with what forbids any of the steps."""
+    require_known(options.only, [node.name for node in cluster.control_plane], "a control-plane node")
+    if options.to:
+        version_table().meant(options.to)  # a wrong one is refused before any machine is asked
     snapshot = collect(cluster)
-    require_known(options.only, snapshot.control_plane, "a control-plane node")
     steps = upgrade_chain(snapshot, target or _choose_target(cluster.spec, snapshot, options))
     if options.only and snapshot.plan.layout == "kubeadm":
         raise UsageError("--only works where cpkit runs the control plane, and here kubeadm does")
