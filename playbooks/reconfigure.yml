@@ -25,5 +25,5 @@
 - name: Update the kubelets and what they need
   ansible.builtin.import_playbook: steps/kubelets.yml
 
-- name: Release the cluster's lock
-  ansible.builtin.import_playbook: unlock.yml
+- name: Update the objects in the API, policies and metrics, and release the cluster's lock
+  ansible.builtin.import_playbook: site.yml

@@ -20,6 +20,7 @@ from cpkit.health import gate
 from cpkit.health.checks import CHECKS, Finding, raise_blocking, wait_until_healthy
 from cpkit.health.quorum import leader
 from cpkit.run import Listener, Step
+from cpkit.snapshot.agent import POLICY_UNIT, RELAY_UNIT
 from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import PAUSE
 
@@ -201,7 +202,8 @@ def pending_nodes(step: Pass, snapshot: Snapshot) -> tuple[str, ...]:
 
 def _is_down(snapshot: Snapshot, node: str) -> bool:
     host = snapshot.nodes[node].host
-    return host is not None and not all(unit.running for unit in host.units.values())
+    needed = [unit for name, unit in host.units.items() if name not in {POLICY_UNIT, RELAY_UNIT}] if host else []
+    return not all(unit.running for unit in needed)
 
 
 def is_known(snapshot: Snapshot, node: str) -> bool:

@@ -7,7 +7,7 @@ from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, 
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.agent import POLICY_UNIT
-from cpkit.snapshot.model import DroppedForwards, Snapshot
+from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
 
 FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections
 DNS_HINT = "See: kubectl --namespace kube-system get pods --selector k8s-app=kube-dns"
@@ -69,19 +69,23 @@ def routes(seen: NodeSeen) -> Iterator[Verdict]:
 
 @check("node.policies", own=True)
 def policies(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every Node that answers enforces NetworkPolicies, if the inventory asks for it."""
-    found = []
-    for name, node in snapshot.kubelets.items() if snapshot.plan.network_policy else ():
-        host, logs = node.host, f"On {name}: journalctl -u {POLICY_UNIT}"
-        if host is None or not host.units:
-            continue
-        if POLICY_UNIT not in host.units:
-            found.append(warn("does not enforce NetworkPolicies yet", "Run cpkit reconfigure.", node=name))
-        elif host.policy_rules is False:
-            found.append(warn("NetworkPolicies are not enforced: it has no rules for them", logs, node=name))
-        elif not host.units[POLICY_UNIT].running:
-            found.append(warn(f"{POLICY_UNIT} does not run, so the rules do not follow the Pods", logs, node=name))
-    yield from found or [ok("enforced" if snapshot.plan.network_policy else "cpkit is not asked to enforce them")]
+    """Every Node that answers enforces NetworkPolicies as the API has them, or none if the inventory does not ask."""
+    wanted, hosts = snapshot.plan.network_policy, {name: node.host for name, node in snapshot.kubelets.items()}
+    found = [
+        each for name, host in hosts.items() if host and host.units for each in _policies(name, host, wanted=wanted)
+    ]
+    yield from found or [ok("enforced" if wanted else "cpkit is not asked to enforce them")]
+
+
+def _policies(name: str, host: Host, *, wanted: bool) -> Iterator[Verdict]:
+    unit, logs = host.units.get(POLICY_UNIT), f"On {name}: journalctl -u {POLICY_UNIT}"
+    if bool(unit) != wanted:
+        text = "does not enforce NetworkPolicies yet" if wanted else "still enforces NetworkPolicies"
+        yield warn(text, "Run cpkit reconfigure.", node=name)
+    elif unit and host.policy_rules is False:
+        yield warn("NetworkPolicies are not enforced: it has no rules for them", logs, node=name)
+    elif unit and (why := host.policy_trouble if unit.running else f"{POLICY_UNIT} does not run"):
+        yield warn(f"the rules of NetworkPolicies do not follow the Pods: {why}", logs, node=name)
 
 
 @node_check("node.connections", scope="kubelet")

@@ -12,7 +12,7 @@ from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
 from cpkit.health.quorum import join
 from cpkit.health.runtime import containerd_version, other_provider, too_old
-from cpkit.snapshot.agent import RIVALS
+from cpkit.snapshot.agent import RELAY_UNIT, RIVALS
 from cpkit.snapshot.model import (
     PRIVATE_PORTS,
     Disk,
@@ -468,7 +468,7 @@ def addresses_unique(snapshot: PreflightSnapshot) -> Verdicts:
 
 def _ours(listener: Listener, facts: MachineFacts, cluster: str) -> bool:
     proxy = listener.unit == "haproxy.service" and (facts.balancing_managed or facts.marker_name == cluster)
-    return listener.installed_by_cpkit or proxy
+    return listener.installed_by_cpkit or proxy or listener.unit == f"{RELAY_UNIT}.service"
 
 
 def _in_the_way(listener: Listener, address: str) -> bool:

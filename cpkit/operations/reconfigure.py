@@ -141,6 +141,13 @@ def with_policies(cluster: Cluster, changes: Sequence[Change]) -> list[Change]:
     return [replace(each, why=why) if each in beginning else each for each in changes]
 
 
+def refuse_policies_in_part(changes: Collection[Change], only: Collection[str]) -> Iterator[Refusal]:
+    """Nodes share the right to read policies: one that enforces them without it would keep its rules for ever."""
+    switched = any(each.component == POLICY_UNIT and each.action in {"start", "stop"} for each in changes)
+    if only and switched and any(each.component == "cluster-addons" for each in changes):
+        yield Refusal("only", "cluster_network_policy changes on all nodes at once", "Run it without --only.")
+
+
 def refuse_issuers(snapshot: Snapshot, changes: Iterable[Change]) -> Iterator[Refusal]:
     """Issuers that API servers would be given, and would not trust. One that they have keeps nothing else waiting."""
     for node in sorted({each.node for each in changes if AUTHENTICATION in each.paths}):
@@ -408,7 +415,7 @@ def compare_nodes(cluster: Cluster, options: ReconfigureOptions, listener: Liste
     changes = [*interrupted_changes(snapshot), *leaf_changes(due), *filter(None, compared), *node_changes(snapshot)]
     changes += timer_changes(snapshot) if options.remove_timers else ()
     refusals += refuse_fixed_settings(changes, (snapshot.control_plane, snapshot.load_balancers, snapshot.workers))
-    refusals += refuse_issuers(snapshot, changes)
+    refusals += [*refuse_issuers(snapshot, changes), *refuse_policies_in_part(changes, options.only)]
     refusals += refuse_flags(cluster, Target(spec.kubernetes, spec.etcd, spec.cluster_emulated_version), binaries)
     if failure and not refusals:  # the API refuses some of what is refused here, too
         raise failure

@@ -127,7 +127,7 @@ def etcd_table(snapshot: Snapshot) -> Table:
             Text(str(status.applied) if told else "?"),
             Text(str(max(0, top - status.applied)) if told else "?"),
             Text(f"{status.db_size / MIB:.1f} MiB" if told else "?"),
-            Text(f"{status.db_in_use / status.db_size:.0%}" if status.db_size else "?"),
+            Text(f"{status.db_in_use / status.db_size:.0%}" if told and status.db_size else "?"),
             Text(f"{p99 * 1000:.1f} ms" if p99 is not None else "?"),
             Text(f"{status.hash:08x}" if status.hash is not None else "?"),
             Text(status.version or "?"),

@@ -1163,6 +1163,7 @@ def health(
         tasks["runtime", ""] = runtime
         tasks["overruled", ""] = overruled
         tasks["policy_rules", ""] = lambda: POLICY_UNIT in run("nft", "list", "tables", "ip").split()
+        tasks["policy_trouble", ""] = lambda: max(map(read_text, Path("/run", POLICY_UNIT).glob("*")), default="")[:300]
         tasks["dropped_forwards", ""] = dropped_forwards
         tasks["connections", ""] = connections
         tasks["pods_lack_dns", ""] = partial(pods_lack_dns, runs.kubelet_config)

@@ -200,6 +200,7 @@ class Host:
     runtime: Runtime = Runtime()
     overruled: tuple[str, ...] = ()  # programs whose rules or routes something else has deleted
     policy_rules: bool | None = None  # whether the rules of NetworkPolicies are written
+    policy_trouble: str = ""  # why they do not follow the API
     issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
     without_kubelet: bool = False  # whether the control plane runs here alone, as cpkit's first release installed it
     earlier_timers: tuple[str, ...] = ()  # of that release, which renew certificates and take backups on the nodes

@@ -1,6 +1,7 @@
 """The kernel lets through what NetworkPolicies allow, between Pods that are network namespaces."""
 
 import ctypes
+import json
 import os
 import socket
 import subprocess
@@ -37,7 +38,7 @@ Policies = dict[str, dict[str, Any]]
 def pod(name: str, namespace: str, node: str, web: int, *, known: bool = True) -> Any:
     ports = [{"name": "web", "protocol": "TCP", "containerPort": web}]
     spec, status = {"nodeName": node, "containers": [{"ports": ports}]}, {"podIP": ADDRESSES[name]} if known else {}
-    metadata = {"namespace": namespace, "labels": {"pod": name}}
+    metadata = {"namespace": namespace, "labels": {"pod": name}, "uid": name}
     return enforcer.pod_of({"metadata": metadata, "spec": spec, "status": status})
 
 
@@ -174,8 +175,21 @@ def test_policies_add_up_and_both_ends_must_agree(
     assert reached(networks, policies, ALL, ALL - closed) == ALL - closed
 
 
-def test_a_new_pod_is_not_open_before_the_api_has_its_address(networks: dict[str, int]) -> None:
+def test_a_new_pod_is_not_open_before_its_address_is_known(networks: dict[str, int]) -> None:
     tried = {"on80", "no80", "oa80"}
     assert reached(networks, {}, tried, tried) == tried
     isolated = {"x/in": policy("Ingress", pod="n"), "x/out": policy("Egress", pod="n")}
     assert reached(networks, isolated, tried, {"oa80"}) == {"oa80"}
+
+
+def test_a_pod_has_the_address_of_its_newest_sandbox(tmp_path: Path) -> None:
+    def result(address: str) -> str:
+        return json.dumps({"cniArgs": [["K8S_POD_UID", "n"]], "result": {"ips": [{"address": f"{address}/24"}]}})
+
+    (tmp_path / "pods-b-eth0").write_text(result("0.0.0.4"))
+    (tmp_path / "pods-a-eth0").write_text(result("0.0.0.5")[:20])
+    addresses = enforcer.Addresses(tmp_path)
+    assert dict(addresses.files.values()) == {"n": 4}
+    (tmp_path / "pods-a-eth0").write_text(result("0.0.0.5"))
+    addresses.read()
+    assert dict(addresses.files.values()) == {"n": 5}

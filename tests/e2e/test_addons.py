@@ -105,6 +105,36 @@ def test_all_is_switched_on_under_load(cluster: Cluster, issuers: tuple[Issuer, 
     assert not {check for check, _ in cluster.wait_until_healthy().problems("warn")} & {"api.issuers", "node.policies"}
 
 
+def test_a_hook_of_a_new_pod_reaches_the_network_beside_an_isolated_pod(cluster: Cluster) -> None:
+    """The API has a Pod's address only after its hooks."""
+    policy = {"podSelector": {"matchLabels": {"run": "hooked"}}, "egress": [{"ports": [{"port": 8080}]}]}
+    kind = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "hooked"}}
+    cluster.kubectl("create", "--filename=-", stdin=json.dumps(kind | {"spec": policy}))
+    image = cluster.kubectl("get", "deployment", "web", "--output=jsonpath={..image}")
+    connect = ["/agnhost", "connect", "--timeout=10s"]
+    hook = {"postStart": {"exec": {"command": [*connect, f"{dns_pod(cluster)}:8080"]}}}
+    container = {"name": "hooked", "image": image, "args": ["pause"], "lifecycle": hook}
+    cluster.kubectl(
+        "run", "hooked", f"--image={image}", f"--overrides={json.dumps({'spec': {'containers': [container]}})}"
+    )
+    cluster.kubectl("wait", "pod/hooked", "--for=condition=Ready", "--timeout=50s")
+    assert cluster.kubectl("get", "pod", "hooked", "--output=jsonpath={..restartCount}") == "0"
+    closed = ("exec", "hooked", "--", "/agnhost", "connect", "--timeout=2s", f"{dns_pod(cluster)}:53")
+    assert "TIMEOUT" in cluster.try_kubectl(*closed)[2]
+    cluster.kubectl("delete", "pod/hooked", "networkpolicy/hooked", "--wait=false")
+
+
+def test_deleted_rules_come_back_and_a_node_without_rights_is_named(cluster: Cluster) -> None:
+    cluster.lab.on("cp1", "nft delete table ip cpkit-policy")
+    wait_until(lambda: "cpkit-policy" in cluster.lab.on("cp1", "nft list tables"), 30)
+    binding = cluster.kubectl("get", "clusterrolebinding", "cpkit:network-policy", "--output=json")
+    cluster.kubectl("delete", "clusterrolebinding", "cpkit:network-policy")
+    cluster.lab.on("wk1", "systemctl restart --no-block cpkit-policy")
+    cluster.wait_for_health(lambda health: "HTTP 403" in health.text("node.policies", "wk1"), 90)
+    cluster.kubectl("create", "--filename=-", stdin=binding)
+    cluster.wait_for_health(lambda health: ("node.policies", "wk1") not in health.problems("warn"), 60)
+
+
 def test_a_group_may_view_and_other_tokens_are_refused(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     first, second = issuers
     assert users(cluster, first.token()) == {"one:ada@example.org"}

@@ -18,7 +18,7 @@ from cpkit.history import read_events
 from cpkit.inventory.load import load_inventory
 from cpkit.snapshot.collect import collect
 from tests.e2e.cluster import HEALTHY, Cluster, Writer, bootstrap, traffic, uids, wait_until
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
+from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 from tests.e2e.load import load
 
 pytestmark = pytest.mark.long
@@ -144,7 +144,7 @@ def test_changes_that_would_lose_quorum_or_need_an_upgrade_first_are_refused(nod
         done = nodes.run(verb, *more)
         assert done.returncode == Exit.REFUSED, done.stdout + done.stderr
         assert reason in done.stderr
-    variables.write_text(f"{text}cluster_kubernetes_version: 1.35.4\n")
+    set_variables(nodes.cluster.lab, cluster_kubernetes_version="1.35.4")
     try:
         done = nodes.run("add", f"cp4={nodes.spare(3)}")
     finally:

@@ -21,12 +21,13 @@ from cpkit.inventory.load import load_inventory
 from cpkit.snapshot.collect import collect
 from cpkit.versions import Version, version_table
 from tests.e2e.cluster import HEALTHY, Cluster, Writer, bootstrap, traffic, uids, wait_until
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
+from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 
 pytestmark = pytest.mark.long
 
 NEWEST = list(version_table().minors.values())[-1]
-FROM, OLD_ETCD = version_table().minors[version_table().default].kubernetes, "3.6.16"
+FROM = version_table().meant()
+OLD_ETCD = str(version_table().etcd(FROM))
 # Another pair of versions may be tried, as "1.36.4 3.6.17".
 TO, ETCD = os.environ.get("CPKIT_UPGRADE", f"{NEWEST.kubernetes} {NEWEST.etcd}").split()
 BROKEN = "1.36.99"
@@ -102,7 +103,7 @@ def test_the_plan_lists_every_step_and_changes_nothing(cluster: Cluster) -> None
     leader = str(cluster.health().report["etcd"]["leader"])
     assert [each["components"] for each in plan["rounds"]] == [["etcd"], [KUBERNETES[0]], list(KUBERNETES[1:])]
     assert all(each["nodes"][-1] == leader and len(each["nodes"]) == 3 for each in plan["rounds"])
-    assert {each["running"] for each in plan["changes"] if each["component"] == "etcd"} == {"3.6.16"}
+    assert {each["running"] for each in plan["changes"] if each["component"] == "etcd"} == {OLD_ETCD}
     assert cluster.unit_starts() == before
 
 
@@ -137,7 +138,7 @@ def test_a_kubelet_too_old_for_the_target_is_refused(cluster: Cluster) -> None:
 def test_bootstrap_does_not_upgrade(cluster: Cluster) -> None:
     variables = cluster.lab.inventory / "group_vars" / "all.yml"
     before, starts, versions_before = variables.read_text(), cluster.unit_starts(), versions(cluster)
-    variables.write_text(f"{before}cluster_kubernetes_version: {TO}\ncluster_etcd_version: {ETCD}\n")
+    set_variables(cluster.lab, cluster_kubernetes_version=TO, cluster_etcd_version=ETCD)
     try:
         done = run_cpkit("bootstrap", "-i", cluster.lab.name, "--yes")
     finally:
@@ -163,7 +164,7 @@ def test_a_version_that_does_not_come_up_is_rolled_back_and_the_run_stops(cluste
     assert report(cluster)["availability"]["failed"] == 0
     assert versions(cluster) == before
     assert cluster.wait_until_healthy().rc == HEALTHY
-    assert "cluster_kubernetes_version" not in (cluster.lab.inventory / "group_vars" / "all.yml").read_text()
+    assert load_inventory(cluster.lab.inventory).spec.kubernetes == FROM
     assert not writer.missing()
 
 

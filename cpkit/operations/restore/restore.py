@@ -44,6 +44,7 @@ from cpkit.operations.restore.checks import (
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
 from cpkit.run import Confirm, Listener, Meter, Run, step_reporter
+from cpkit.snapshot.agent import POLICY_UNIT
 from cpkit.snapshot.collect import ABORTING, RestoreFacts, collect, read_restore_facts
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import Snapshot
@@ -300,6 +301,9 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
                 with plays.step("Start the kubelets of new machines"):
                     fetch_binaries(cluster, listener)
                     apply_roles(plays, ansible.play_on(cluster, "site.yml").without(options.lost))
+            if _policies_lack_rights(cluster_without_lost(cluster, options.lost), snapshot):
+                with plays.step("Let the Nodes read NetworkPolicies again"), plays.locked(play.limit):
+                    plays.play("steps/addons.yml", limit=play.limit)
             # Nodes that joined after the backup, or that had other addresses for their Pods then.
             if changed := [name for name in snapshot.nodes if own and misregistered(snapshot, name)]:
                 with plays.step(f"Register {join(changed)} again"), plays.locked(play.limit):
@@ -357,6 +361,13 @@ def _delete_nodes(cluster: Cluster, names: Sequence[str]) -> None:
     for name in names:
         its = f"--field-selector=spec.nodeName={name}"
         kube.kubectl(cluster, "delete", "pods", "--all-namespaces", its, "--force", "--grace-period=0")
+
+
+def _policies_lack_rights(cluster: Cluster, snapshot: Snapshot) -> bool:
+    """Whether the backup is older than the enforcing of policies, whose rules would then stay as they are."""
+    enforcing = any(facts.host and POLICY_UNIT in facts.host.units for facts in snapshot.nodes.values())
+    words = ("get", "clusterrolebinding", "cpkit:network-policy", "--ignore-not-found")
+    return enforcing and not kube.kubectl(cluster, *words)
 
 
 def _lacks_kubelets(snapshot: Snapshot) -> bool:

@@ -52,7 +52,7 @@
   retries: 30
   delay: 1
   run_once: true
-  changed_when: cluster_addons__deleted.stdout | length > 0
+  changed_when: "'/' in cluster_addons__deleted.stdout"
   failed_when: cluster_addons__deleted.rc != 0 and not ansible_check_mode
   check_mode: false
   when: cluster_addons__off | length > 0 and lock__node.started

@@ -1,4 +1,4 @@
-"""Enforce NetworkPolicies for the Pods of this node: network_policy.py SERVER NODE [PKI].
+"""Enforce NetworkPolicies for the Pods of this node: network_policy.py SERVER NODE.
 
 Each Pod has a link of its own, so all that it sends to others and gets from them is forwarded by this kernel, after
 kube-proxy has replaced the address of a Service. What is between a Pod and its own node is not, and stays allowed, as
@@ -15,10 +15,11 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
@@ -32,6 +33,9 @@ TABLE = "ip cpkit-policy"
 EVERYWHERE = [(0, 2**32 - 1)]
 # Of each direction: which address of a packet is the Pod's, and the field with the others.
 DIRECTIONS = {"Ingress": ("daddr", "from"), "Egress": ("saddr", "to")}
+PKI = "/etc/kubernetes/pki"
+RESULTS = Path("/var/lib/cni/results")  # of the plugins, for each sandbox
+TROUBLE = Path("/run/cpkit-policy")  # has a file for each watch that fails, which cpkit health reads
 FIRST_RULES = 20.0  # seconds that the kubelet waits for them
 KEEPALIVE = {socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 2, socket.TCP_KEEPCNT: 3}  # an API server may vanish
 
@@ -46,6 +50,7 @@ class Pod:
     node: str
     address: int
     ports: frozenset[tuple[str, str, int]]  # name, protocol and number
+    uid: str
 
 
 @dataclass(frozen=True)
@@ -153,7 +158,7 @@ def chain(cluster: Cluster, policies: dict[str, Object], node: str, pod_range: s
     if known:  # a Pod may reach itself through a Service
         pairs = ", ".join(f"{IPv4Address(each)} . {IPv4Address(each)}" for each, _ in known)
         yield f"ip saddr . ip daddr {{ {pairs} }} accept"
-    if pod_range:  # a new Pod runs before the API has its address, and may be an isolated one
+    if pod_range:  # a Pod whose address is not known yet may be an isolated one
         yield f"ip {side} {pod_range} {f'ip {side} != {as_set(known)}' if known else ''} counter drop"
     for name, pods in selected.items():
         yield from policy_rules(cluster, name, policies[name], pods, direction) if pods else ()
@@ -168,7 +173,7 @@ def table(cluster: Cluster, policies: dict[str, Object], node: str, pod_range: s
     return "\n".join([f"table {TABLE}", f"delete table {TABLE}", f"table {TABLE} {{", *chains, "}", ""])
 
 
-# What the API has
+# What the API and the runtime have
 
 
 def pod_of(item: Object) -> Pod | None:
@@ -184,7 +189,39 @@ def pod_of(item: Object) -> Pod | None:
         spec["nodeName"],
         span_of(address)[0] if address and ":" not in address else 0,
         frozenset((port["name"], port["protocol"], port["containerPort"]) for port in ports if "name" in port),
+        item["metadata"]["uid"],
     )
+
+
+class Addresses(threading.Thread):
+    """The addresses that the runtime has given here, by the UID of the Pod.
+
+    The API has them only once all containers and their hooks have started, which may need the network.
+    """
+
+    def __init__(self, folder: Path = RESULTS) -> None:
+        super().__init__(daemon=True)
+        self.folder = folder
+        self.files: dict[str, tuple[str, int]] = {}  # in the order in which they came
+        self.read()
+
+    def read(self) -> None:
+        there = {*self.folder.glob("*-eth0")}
+        files = {name: value for name, value in self.files.items() if self.folder / name in there}
+        with suppress(OSError):  # one has just gone
+            for path in sorted((each for each in there if each.name not in files), key=os.path.getmtime):
+                with suppress(ValueError, LookupError):  # it is being written, or of no Pod
+                    result = json.loads(path.read_text())
+                    address = IPv4Interface(result["result"]["ips"][0]["address"]).ip
+                    files[path.name] = dict(result["cniArgs"])["K8S_POD_UID"], int(address)
+        if files != self.files:
+            self.files = files
+            Watch.changed.set()
+
+    def run(self) -> None:
+        while True:
+            time.sleep(0.2)
+            self.read()
 
 
 class Expired(Exception):
@@ -196,24 +233,25 @@ class Watch(threading.Thread):
 
     changed = threading.Event()
 
-    def __init__(self, server: str, pki: str, path: str, needed: Callable[[Object], Any], fields: str = "") -> None:
+    def __init__(self, server: str, path: str, needed: Callable[[Object], Any], fields: str = "") -> None:
         super().__init__(daemon=True)
-        self.server, self.pki, self.path, self.needed, self.fields = server, pki, path, needed, fields
+        self.server, self.path, self.needed, self.fields = server, path, needed, fields
         self.objects: dict[str, Any] | None = None
-        self.version = ""
+        self.version, self.trouble = "", TROUBLE / path.rpartition("/")[2]
         self.start()
 
     def run(self) -> None:
-        told = ""
         try:
             while True:
                 try:
                     self.follow() if self.version else self.list()
-                    told = ""
-                except (Expired, OSError, HTTPException, json.JSONDecodeError) as error:
-                    self.version = "" if isinstance(error, Expired) else self.version
-                    if told != (told := f"{self.path}: {error}"):
-                        print(told, flush=True)
+                except Expired:
+                    self.version = ""
+                    time.sleep(1)
+                except (OSError, HTTPException, json.JSONDecodeError) as error:
+                    if not self.trouble.exists():
+                        print(f"{self.path}: {error}", flush=True)
+                    self.trouble.write_text(f"{self.trouble.name}: {error}")
                     time.sleep(1)
         finally:  # rules that no longer follow the cluster must not go unnoticed
             sys.excepthook(*sys.exc_info())
@@ -221,8 +259,8 @@ class Watch(threading.Thread):
 
     @contextmanager
     def get(self, **query: object) -> Iterator[HTTPResponse]:
-        context = ssl.create_default_context(cafile=f"{self.pki}/ca.crt")  # anew, as these files are renewed
-        context.load_cert_chain(f"{self.pki}/kubelet.crt", f"{self.pki}/kubelet.key")
+        context = ssl.create_default_context(cafile=f"{PKI}/ca.crt")  # anew, as these files are renewed
+        context.load_cert_chain(f"{PKI}/kubelet.crt", f"{PKI}/kubelet.key")
         with closing(HTTPSConnection(self.server, timeout=10, context=context)) as connection:
             connection.connect()
             connection.sock.settimeout(330)
@@ -233,6 +271,7 @@ class Watch(threading.Thread):
             answer = connection.getresponse()
             if answer.status != 200:
                 raise (Expired if answer.status in {410, 504} else OSError)(f"HTTP {answer.status}")
+            self.trouble.unlink(missing_ok=True)
             yield answer
 
     def list(self) -> None:
@@ -268,24 +307,28 @@ class Watch(threading.Thread):
         return f"{item['metadata'].get('namespace', '')}/{item['metadata']['name']}".lstrip("/")
 
 
-def wanted_tables(server: str, node: str, pki: str = "/etc/kubernetes/pki") -> Iterator[str]:
+def wanted_tables(server: str, node: str) -> Iterator[str]:
     """The table after each change. In a cluster without policies, nothing else is watched."""
-    watches = [Watch(server, pki, "/apis/networking.k8s.io/v1/networkpolicies", lambda item: item["spec"])]
+    watches = [Watch(server, "/apis/networking.k8s.io/v1/networkpolicies", lambda item: item["spec"])]
+    addresses = Addresses()
     while Watch.changed.wait():
         Watch.changed.clear()
         if watches[0].objects and len(watches) == 1:
             named, running = f"metadata.name={node}", "status.phase!=Succeeded,status.phase!=Failed"
+            addresses.read()
+            addresses.start()
             watches += [
-                Watch(server, pki, "/api/v1/namespaces", lambda item: item["metadata"].get("labels", {})),
-                Watch(server, pki, "/api/v1/nodes", lambda item: item["spec"].get("podCIDR", ""), named),
-                Watch(server, pki, "/api/v1/pods", pod_of, running),
+                Watch(server, "/api/v1/namespaces", lambda item: item["metadata"].get("labels", {})),
+                Watch(server, "/api/v1/nodes", lambda item: item["spec"].get("podCIDR", ""), named),
+                Watch(server, "/api/v1/pods", pod_of, running),
             ]
         if all(each.objects is not None for each in watches):
             began = time.monotonic()
             policies, namespaces, nodes, pods = [*(dict(each.objects or {}) for each in watches), {}, {}, {}][:4]
-            cluster = Cluster(namespaces, {})
+            cluster, given = Cluster(namespaces, {}), dict(addresses.files.values())
             for pod in filter(None, pods.values()):
-                cluster.pods.setdefault(pod.namespace, []).append(pod)
+                now = replace(pod, address=given[pod.uid]) if pod.uid in given else pod
+                cluster.pods.setdefault(pod.namespace, []).append(now)
             yield table(cluster, policies, node, nodes.get(node, ""))
             time.sleep(min(2.0, 4 * (time.monotonic() - began)))  # busy clusters get a fifth of a processor
 

@@ -1,4 +1,8 @@
 ---
+- name: Stop enforcing NetworkPolicies
+  ansible.builtin.include_tasks: stop.yml
+  when: not cluster__policies and 'cpkit-policy' in lock__node.own_units and not ansible_check_mode
+
 - name: Install and start what enforces NetworkPolicies, or remove it
   cpkit_files:
     files:

@@ -3,6 +3,12 @@
   cpkit_retire:
     units: "{{ retire__running_pods }}"
 
+- name: Stop enforcing NetworkPolicies
+  ansible.builtin.include_role:
+    name: network_policy
+    tasks_from: stop
+  when: "'cpkit-policy' in lock__node.own_units | default([])"
+
 - name: Look for containerd
   ansible.builtin.find:
     paths: [/opt/cpkit/containerd/current/, /usr/bin, /usr/local/bin, /usr/sbin, /usr/local/sbin]
