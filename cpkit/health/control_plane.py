@@ -148,6 +148,9 @@ def issuer_problems(node: str, answers: Mapping[str, IssuerAnswer]) -> Iterator[
 def issuers(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every API server gets the keys of the OIDC issuers. No cluster depends on them, so this never fails."""
     answers = {name: node.host.issuers for name, node in snapshot.control_plane.items() if node.host}
+    if not answers:
+        yield unknown("no node of the control plane has asked them", NODE_HINT)
+        return
     found = [each._replace(level="warn") for name in answers for each in issuer_problems(name, answers[name])]
     asked = sorted({url for each in answers.values() for url in each})
     yield from found or [ok(f"answering: {join(asked)}" if asked else "none was asked")]

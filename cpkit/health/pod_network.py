@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
-from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
+from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.agent import POLICY_UNIT
@@ -71,9 +71,11 @@ def routes(seen: NodeSeen) -> Iterator[Verdict]:
 def policies(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every Node that answers enforces NetworkPolicies as the API has them, or none if the inventory does not ask."""
     wanted, hosts = snapshot.plan.network_policy, {name: node.host for name, node in snapshot.kubelets.items()}
-    found = [
-        each for name, host in hosts.items() if host and host.units for each in _policies(name, host, wanted=wanted)
-    ]
+    if hosts and not any(hosts.values()):
+        yield unknown("no Node has answered", NODE_HINT)
+        return
+    read = {name: host for name, host in hosts.items() if host and host.units}
+    found = [each for name, host in read.items() for each in _policies(name, host, wanted=wanted)]
     yield from found or [ok("enforced" if wanted else "cpkit is not asked to enforce them")]
 
 

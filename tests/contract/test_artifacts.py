@@ -221,7 +221,20 @@ def test_a_list_of_checksums_has_a_limit(site: Site, cache: Cache) -> None:
 def test_a_bundle_without_an_image_is_named_and_one_with_it_is_listed(site: Site, cache: Cache, tmp_path: Path) -> None:
     (image,) = image_targets(["app:1"], "amd64")
     site.publish(image, dict.fromkeys(image.product.binaries, b"layers"))
-    run("export", "--image", "app:1", "--only", "etcd", "--arch", "amd64", "--source", site.url, str(tmp_path / "out"))
+    run(
+        "export",
+        "--image",
+        "app:1",
+        "--version",
+        "1.36.3",
+        "--only",
+        "etcd",
+        "--arch",
+        "amd64",
+        "--source",
+        site.url,
+        str(tmp_path / "out"),
+    )
     assert {"product": "image", "version": "docker.io/library/app:1"}.items() <= json.loads(run("list", "-o", "json"))[
         1
     ].items()

@@ -89,11 +89,14 @@ def test_an_existing_inventory_is_not_changed(working_directory: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (("p", "--control-plane", "a=192.0.2.1,b=192.0.2.2", "--endpoint", "192.0.2.9"), "has 2 hosts"),
+        (
+            ("p", "--control-plane", "a=192.0.2.1,b=192.0.2.2", "--endpoint", "192.0.2.9"),
+            "2 control-plane nodes are no safer",
+        ),
         (("p", "--control-plane", "a=192.0.2.1", "--endpoint", "192.0.2.1:1"), "port 6443"),
         (
             ("p", "--control-plane", "a=192.0.2.1,a=192.0.2.2,a=192.0.2.3", "--endpoint", "x"),
-            "duplicate mapping key 'a'",
+            "the name a is given twice",
         ),
         (("p", "--control-plane", "a: b=192.0.2.1", "--endpoint", "x"), "'a: b'"),
         (("p", "--control-plane", "a={{ x }}", "--endpoint", "x"), "x' is undefined"),

@@ -45,6 +45,8 @@ VARIABLES = {
     "etcd_auto_compaction_retention": "8h",
     "etcd_heartbeat_interval_ms": 100,
     "etcd_election_timeout_ms": 1000,
+    "kube_apiserver_earlier_issuers": [],
+    "kube_apiserver_earlier_keys": [],
 }
 
 

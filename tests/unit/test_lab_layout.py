@@ -97,7 +97,7 @@ def test_a_requested_version_is_in_the_inventory() -> None:
     layout = Layout("t", 1).resized(Sizes(kubernetes_version=version))
     assert f'cluster_kubernetes_version: "{version}"\n' in all_yml(layout, "/x")
     assert Layout("t", 1).resized(Sizes(kubernetes_version=Version.parse(version).series)) == layout
-    assert "cluster_kubernetes_version" not in all_yml(Layout("t", 1), "/x")
+    assert f'cluster_kubernetes_version: "{version_table().meant()}"' in all_yml(Layout("t", 1), "/x")
 
 
 def test_spares_have_their_own_group() -> None:

@@ -19,14 +19,14 @@ def oldest() -> Snapshot:
 
 def test_an_upgrade_over_two_minors_has_a_step_for_each() -> None:
     steps = upgrade_chain(oldest(), upgrade_target(OLD, oldest(), to="1.37"))
-    assert steps == (target("1.36.3"), target("1.37.2", "3.7.3"))
+    assert steps == tuple(target(str(ROWS[each].kubernetes), str(ROWS[each].etcd)) for each in ("1.36", "1.37"))
     assert plan_upgrade(oldest(), steps[0]).refusals == ()
     assert plan_upgrade(cluster_at("1.36.3", "3.6.16"), steps[1]).refusals == ()
 
 
 def test_an_interrupted_chain_resumes_with_the_lowest_version() -> None:
     interrupted = cluster_at("1.36.3", cp2_kube_scheduler="1.35.4")
-    assert [str(step.kubernetes) for step in upgrade_chain(interrupted, target("1.37.2"))] == ["1.36.3", "1.37.2"]
+    assert [step.kubernetes.series for step in upgrade_chain(interrupted, target("1.37.2"))] == ["1.36", "1.37"]
     assert len(upgrade_chain(cluster_at("1.36.3", cp2_kube_apiserver="1.37.2"), target("1.37.2"))) == 1
 
 

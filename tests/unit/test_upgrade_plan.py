@@ -75,8 +75,9 @@ def target(kubernetes: str, etcd: str = "3.6.16", emulates: str = "", verb: Verb
     [
         ("1.37.2", "", ("1.37.2", "3.7.3")),
         ("v1.37.2", "", ("1.37.2", "3.7.3")),
-        ("1.37", "", ("1.37.2", "3.7.3")),
-        ("1.37", "3.6.16", ("1.37.2", "3.6.16")),
+        ("1.37", "", (str(version_table().minors["1.37"].kubernetes), str(version_table().minors["1.37"].etcd))),
+        ("1.37.2", "3.6.16", ("1.37.2", "3.6.16")),
+        ("1.36.8", "", ("1.36.8", "3.6.18")),
         ("1.36.5", "", ("1.36.5", "3.6.16")),
         ("", "", ("1.36.3", "3.6.16")),
         ("", "3.7.3", ("1.36.3", "3.7.3")),
@@ -226,7 +227,7 @@ def test_etcd_is_not_downgraded_by_a_minor_and_skips_none() -> None:
 def test_etcd_needs_a_recent_patch_before_the_next_minor(now: str, *, refused: bool) -> None:
     found = plan_upgrade(cluster_at(cp2_etcd=now), NEXT)
     assert rules(found) == ({("etcd.floor", "cp2")} if refused else set())
-    assert all("--etcd-version 3.6.16" in refusal.hint for refusal in found.refusals)
+    assert all(f"--etcd-version {version_table().minors['1.36'].etcd}" in refusal.hint for refusal in found.refusals)
 
 
 def test_an_old_etcd_may_be_upgraded_to_that_patch() -> None:

@@ -36,8 +36,8 @@ def emulating(**overrides: str) -> Snapshot:
 
 
 def test_a_rollback_safe_upgrade_emulates_the_current_minor_and_keeps_etcd() -> None:
-    assert upgrade_target(SPEC, cluster_at(), to="1.37", rollback_safe=True) == NEW
-    assert upgrade_target(SPEC, cluster_at(), to="1.37", etcd="3.7.3", rollback_safe=True).etcd.series == "3.7"
+    assert upgrade_target(SPEC, cluster_at(), to="1.37.2", rollback_safe=True) == NEW
+    assert upgrade_target(SPEC, cluster_at(), to="1.37.2", etcd="3.7.3", rollback_safe=True).etcd.series == "3.7"
     assert [each.components[0] for each in plan_upgrade(cluster_at(), NEW).rounds] == [
         "kube-apiserver",
         "kube-controller-manager",
@@ -47,9 +47,9 @@ def test_a_rollback_safe_upgrade_emulates_the_current_minor_and_keeps_etcd() -> 
 
 @pytest.mark.parametrize("interrupted", [{"cp1_kube_apiserver": EMULATING}, {"cp2_kube_scheduler": EMULATING}])
 def test_an_interrupted_upgrade_keeps_emulating_with_and_without_the_flag(interrupted: dict[str, str]) -> None:
-    assert upgrade_target(SPEC, cluster_at(**interrupted), to="1.37", rollback_safe=True) == NEW
+    assert upgrade_target(SPEC, cluster_at(**interrupted), to="1.37.2", rollback_safe=True) == NEW
     if "cp1_kube_apiserver" in interrupted:
-        assert upgrade_target(SPEC, cluster_at(**interrupted), to="1.37").emulates == "1.36"
+        assert upgrade_target(SPEC, cluster_at(**interrupted), to="1.37.2").emulates == "1.36"
     assert plan_upgrade(cluster_at(**interrupted), NEW).refusals == ()
 
 

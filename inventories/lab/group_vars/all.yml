@@ -1,6 +1,10 @@
 # Written by `cpkit lab up lab`.
 cluster_name: lab
 cluster_endpoint: 10.203.0.100:6443
+cluster_kubernetes_version: "1.36.8"
+cluster_network_policy: true
+cluster_metrics_server: true
+cluster_metrics_relay: true
 
 # The machines share the kernel of their host, with its swap, its cgroups and its table of connections. No registry
 # has their images: when the host's disk is nearly full, none may be deleted.
