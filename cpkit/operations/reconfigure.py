@@ -608,8 +608,8 @@ def format_diffs(change: Change) -> tuple[str, ...]:
 
 def _diff_lines(diff: Diff) -> Iterator[str]:
     """A file's difference; of a unit only its flags, so that nodes that differ alike are shown once."""
-    if not diff.before and diff.path.endswith((".py", ".service")):
-        return  # all of a new program would hide what matters
+    if not diff.before and diff.path.startswith(("/etc/cpkit/", f"{UNITS}/cpkit-")):
+        return  # all of a new service of cpkit's own would hide what matters
     unit = diff.path.endswith(".service")
     lines = unified_diff(diff.before.splitlines(), diff.after.splitlines(), lineterm="", n=0 if unit else 1)
     for line in list(lines)[2:]:
