@@ -15,7 +15,7 @@ from pydantic.alias_generators import to_camel
 MOST_ISSUERS = 64  # as Kubernetes has it
 LONGEST_AUTHORITIES = 64 << 10  # characters, of all issuers: they reach nodes as one argument
 AUTHENTICATOR = {
-    "issuer": {"url": "https://login.example.org", "audiences": ["kubernetes"]},
+    "issuer": {"url": "https://login.example.org", "audiences": ["k8s"]},
     "claimMappings": {"username": {"claim": "email", "prefix": "oidc:"}},
 }
 

@@ -124,7 +124,7 @@ cluster_metrics_relay: true
 
 # OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes'
 # AuthenticationConfiguration.
-# For example: [{claimMappings: {username: {claim: email, prefix: 'oidc:'}}, issuer: {audiences: [kubernetes], url: https://login.example.org}}]
+# For example: [{claimMappings: {username: {claim: email, prefix: 'oidc:'}}, issuer: {audiences: [k8s], url: https://login.example.org}}]
 # kube_apiserver_authentication: []
 
 # More issuers whose tokens of service accounts are accepted.

@@ -30,7 +30,8 @@
 # TLS needs one, although nobody verifies it: what counts is that HAProxy verifies its clients.
 - name: Make a certificate for HAProxy's metrics
   ansible.builtin.command:
-    argv: [openssl, req, -x509, -nodes, -days, "36500", -subj, /CN=metrics, -keyout, /etc/haproxy/metrics.pem, -out, /etc/haproxy/metrics.pem]
+    argv: [openssl, req, -x509, -nodes, -days, "36500", -subj, /CN=metrics,
+           -keyout, /etc/haproxy/metrics.pem, -out, /etc/haproxy/metrics.pem]
     creates: /etc/haproxy/metrics.pem
   when: cluster_metrics_relay
 
