@@ -11,6 +11,7 @@ from cpkit.backup.store import Store
 from cpkit.change.backup import NewBackup, store_backup
 from cpkit.etcd.client import MemberClient
 from cpkit.output.progress import TextView
+from cpkit.versions import version_table
 
 CREATED = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 PARTS = {"pki/ca.crt": b"a certificate\n" * 50, "pki/ca.key": b"a key\n", "inventory/hosts.yml": b"all:\n" * 1000}
@@ -37,7 +38,7 @@ def take_backup(
         cluster_id=status.cluster,
         created=created,
         cpkit=__version__,
-        kubernetes="1.36.3",
+        kubernetes=str(version_table().meant()),
         etcd=status.version,
         storage_version=status.storage_version,
         revision=status.revision,

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cpkit.backup.archive import Name, count_resources
 from cpkit.backup.keys import EncryptWith, Passphrase, Recipients
 from cpkit.etcd.client import MemberClient
+from cpkit.versions import version_table
 from tests.contract.backups import CREATED, PARTS
 
 Json = dict[str, Any]
@@ -45,7 +46,7 @@ def take_schema1_backup(
         "cluster": cluster,
         "cluster_id": status.cluster,
         "created": created.isoformat(),
-        "kubernetes": "1.36.3",
+        "kubernetes": str(version_table().meant()),
         "etcd": status.version,
         "storage_version": status.storage_version,
         "revision": status.revision,

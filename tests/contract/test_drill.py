@@ -323,7 +323,7 @@ def test_a_drill_that_cannot_succeed_starts_nothing(drills: Drills, tmp_path: Pa
     for change, reason in (
         ({str(drills.key[0]): str(tmp_path / "other.key")}, "does not decrypt"),
         ({str(drills.memory): str(tmp_path)}, "is not in memory"),
-        ({}, "cpkit artifacts fetch --version 1.36.3 --etcd-version"),
+        ({}, "cpkit artifacts fetch --version 1.36."),
     ):
         environment = os.environ | ({} if change else {"XDG_CACHE_HOME": str(tmp_path)})
         argv = [change.get(word, word) for word in command]
