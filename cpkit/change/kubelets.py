@@ -178,8 +178,9 @@ def require_ready(cluster: Cluster, names: Collection[str]) -> None:
     raise_blocking(left, "a Node does not run Pods", failed=CpkitError)
 
 
-def drain(cluster: Cluster, names: Sequence[str], *, selector: str = "") -> None:
+def drain(cluster: Cluster, names: Sequence[str], listener: Listener, *, selector: str = "") -> None:
     """Evict the Pods of Nodes as PodDisruptionBudgets allow; refused, and all uncordoned, when one does not."""
+    _name_budgets(cluster, names, listener)
     cordoned = {name for name, node in _read_nodes(cluster).items() if node["spec"].get("unschedulable")}
     try:
         # All of them first, or Pods would move from one to another.
@@ -191,7 +192,7 @@ def drain(cluster: Cluster, names: Sequence[str], *, selector: str = "") -> None
         raise
 
 
-def name_budgets(cluster: Cluster, names: Collection[str], listener: Listener) -> None:
+def _name_budgets(cluster: Cluster, names: Collection[str], listener: Listener) -> None:
     """Say which PodDisruptionBudgets a drain will wait for; one Pod stands for all of a budget."""
     held = {(each.namespace, each.budget): each for each in read_held_pods(cluster) if each.node in names}
     for each in held.values():
@@ -319,8 +320,7 @@ def change_kubelets(
         with plays.step(f"{verb} kubelet on {join(batch)}", nodes=batch, kind=f"{verb} kubelet"):
             require_evicted_back(cluster, besides=batch)  # of an earlier run
             _note_ready(cluster, batch)
-            name_budgets(cluster, batch, plays.listener)
-            drain(cluster, batch, selector=NOT_OPERATOR)
+            drain(cluster, batch, plays.listener, selector=NOT_OPERATOR)
             try:
                 if batch[0] in static:
                     prepare_restart(plays, batch[0])

@@ -65,14 +65,12 @@ def fetch(
 
     wanted = Wanted(version, etcd_version, arch or "", only, image, inventory)
     try:
-        entries = _fetch(wanted, source, output, older_source=True)
+        entries = _fetch(wanted, source, output)
     except NotThere as error:
         if version or inventory:
             raise
         try:  # a bundle of an earlier release has the version that was the default then
-            entries = _fetch(
-                replace(wanted, versions=[str(version_table().unnamed)]), source, output, older_source=True
-            )
+            entries = _fetch(replace(wanted, versions=[str(version_table().unnamed)]), source, output)
         except NotThere:
             raise error from None
     lines = (
@@ -172,17 +170,18 @@ class Wanted:
     inventory: str
 
 
-def _fetch(wanted: Wanted, source: str, output: OutputFormat, *, older_source: bool = False) -> "list[Entry]":
-    """Fetch what is wanted; with `older_source`, a mirror may lack what earlier releases did not install."""
+def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
+    """Fetch what is wanted; a mirror may lack what earlier releases did not install."""
     from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, RUNC
     from cpkit.binaries.fetch import OPEN, NotThere, Registries, fetch, image_targets
     from cpkit.inventory.load import load_inventory
 
-    registries, entries = OPEN, []
+    registries, entries, unused = OPEN, [], []
     if wanted.inventory:
         spec = load_inventory(wanted.inventory).spec
         registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
         wanted = replace(wanted, images=[*spec.containerd_images, *wanted.images])
+        unused = [] if spec.cluster_metrics_server else [METRICS_SERVER]
         if not wanted.versions:
             wanted = replace(wanted, versions=[str(spec.kubernetes)], etcd=wanted.etcd or str(spec.etcd))
     try:
@@ -192,11 +191,11 @@ def _fetch(wanted: Wanted, source: str, output: OutputFormat, *, older_source: b
     targets = [target for text in wanted.versions or [""] for target in _version_targets(text, wanted)]
     targets = [*images, *(target for target in targets if wanted.only in {None, target.product.name})]
     with run_view(output) as view:
-        for each in dict.fromkeys(targets):
+        for each in dict.fromkeys(target for target in targets if target.product not in unused):
             try:
                 entries.append(fetch(each, source=source, progress=view, registries=registries))
             except NotThere:
-                if not older_source or each.product not in {CONTAINERD, RUNC, CNI, METRICS_SERVER}:
+                if source == "auto" or each.product not in {CONTAINERD, RUNC, CNI, METRICS_SERVER}:
                     raise
                 view.say(f"Warning: the source lacks {each}. For clusters that use it, export a new bundle.")
     return entries

@@ -78,6 +78,7 @@ def init(
     kubernetes_version: Annotated[
         str, typer.Option(metavar="VERSION", help="As 1.36.3 or 1.36.", show_default="cpkit's own")
     ] = "",
+    output: OutputOption = "table",
 ) -> None:
     """Write a commented inventory: hosts.yml, and group_vars/all.yml with every variable and its default.
 
@@ -100,11 +101,12 @@ def init(
         raise UsageError(f"the name {twice} is given twice", hint="Each machine has a name of its own, and one role.")
     directory = create_inventory(request)
     named = directory.name if directory.parent.name == "inventories" and "/" not in target else str(directory)
-    echo(f"""Wrote {directory}/hosts.yml and {directory}/group_vars/all.yml.
+    text = f"""Wrote {directory}/hosts.yml and {directory}/group_vars/all.yml.
 
 Next, once the machines' host keys are in ~/.ssh/known_hosts:
   cpkit preflight -i {quote(named)}
-  cpkit bootstrap -i {quote(named)}""")
+  cpkit bootstrap -i {quote(named)}"""
+    print_result(output, text, inventory=directory)
 
 
 def _parse_machines(option: str, values: list[str]) -> tuple[tuple[str, str], ...]:

@@ -1,4 +1,4 @@
-"""cpkit lab and artifacts."""
+"""cpkit lab."""
 
 import json
 import os
@@ -9,7 +9,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from cpkit.cli.options import OutputOption, YesOption, confirm_on_terminal, echo, examples, new_app, run_view
+from cpkit.cli.options import (
+    OutputFormat,
+    OutputOption,
+    YesOption,
+    confirm_on_terminal,
+    echo,
+    examples,
+    new_app,
+    print_result,
+    run_view,
+)
 from cpkit.errors import CpkitError, UsageError
 
 if TYPE_CHECKING:
@@ -49,6 +59,7 @@ def up(
         str | None,
         typer.Option(metavar="TRAITS", help="Traits that its machines have in the world, as cis,proxy; or all."),
     ] = None,
+    output: OutputOption = "table",
 ) -> None:
     """Create a lab, start what is stopped in it, or add machines to it."""
     from cpkit.lab.containers import inspect, up
@@ -57,9 +68,12 @@ def up(
 
     traits = None if like is None else parse(like)
     began = time.monotonic()
-    with run_view() as view:
+    with run_view(output) as view:
         changed = up(name, Sizes(nodes, balancers, workers, spare, kubernetes_version, traits), _progress(view))
     lab = inspect(name)
+    if output == "json":
+        print_result(output, "", changed=changed, **_lab_json(lab))
+        return
     _print_lab(lab)
     echo(f"\nUp in {time.monotonic() - began:.1f} s." if changed else f"\nLab {name!r} was already up.")
     node = _node_name(lab.layout, lab.layout.machines[0])
@@ -73,6 +87,7 @@ def down(
     every: Annotated[bool, typer.Option("--all", help="Every lab on this machine.")] = False,
     image: Annotated[bool, typer.Option("--image", help="Delete the cached base image, too.")] = False,
     yes: YesOption = False,
+    output: OutputOption = "table",
 ) -> None:
     """Delete a lab: its containers, network, keys and inventory."""
     from cpkit.lab.containers import all_names, down
@@ -83,41 +98,41 @@ def down(
     names = all_names() if every else (name or "lab",)
     if every and names:
         confirm_on_terminal(f"This deletes every lab on this machine: {', '.join(names)}", yes=yes)
-    for lab in names:
-        with run_view() as view:
-            deleted = down(lab, _progress(view))
-        if deleted:
-            echo(f"Deleted lab {lab!r}.")
-        elif not (every or image):
-            raise UsageError(f"there is no lab {lab!r}", hint="List labs: cpkit lab list")
-    if image:
-        echo(f"Base images deleted: {remove_images()}.")
+    with run_view(output) as view:
+        deleted = [lab for lab in names if down(lab, _progress(view))]
+    if not (deleted or every or image):
+        raise UsageError(f"there is no lab {names[0]!r}", hint="List labs: cpkit lab list")
+    images = remove_images() if image else 0
+    lines = [f"Deleted lab {lab!r}." for lab in deleted] + ([f"Base images deleted: {images}."] if image else [])
+    print_result(output, "\n".join(lines) or "There is no lab.", deleted=deleted, images=images)
 
 
 @lab_app.command(epilog=examples("cpkit lab web", "cpkit lab web t1"))
-def web(name: NameArgument = "lab") -> None:
+def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     """Run two web servers behind a Service in a lab's cluster, and send them requests."""
     from cpkit.operations.lab.web import serve_web
 
-    with run_view() as view:
+    with run_view(output) as view:
         address, pods = serve_web(name, view)
-    echo(f"The Service web answers at {address}, from {' and '.join(pods)}.")
+    text = f"The Service web answers at {address}, from {' and '.join(pods)}."
+    print_result(output, text, address=address, pods=[*pods])
 
 
 @lab_app.command(epilog=examples("cpkit lab up old && cpkit lab kubeadm old"))
-def kubeadm(name: NameArgument = "lab") -> None:
+def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     """Have kubeadm make a cluster of a new lab's machines, to try cpkit adopt with."""
     from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
     from cpkit.operations.lab.kubeadm_files import KubeadmOptions
 
-    with run_view() as view:
+    with run_view(output) as view:
         seconds = make_kubeadm_cluster(name, KubeadmOptions(), view)
-    echo(f"\nkubeadm made a cluster in {seconds:.0f} s.")
-    echo(f"Next:\n  cpkit adopt {name}-adopted {shlex.join(adopt_options(name))}")
+    then = f"Next:\n  cpkit adopt {name}-adopted {shlex.join(adopt_options(name))}"
+    text = f"\nkubeadm made a cluster in {seconds:.0f} s.\n{then}"
+    print_result(output, text, seconds=round(seconds, 1), adopt_options=adopt_options(name))
 
 
 @lab_app.command(epilog=examples("cpkit lab operator", "cpkit lab operator t1"))
-def operator(name: NameArgument = "lab") -> None:
+def operator(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     """Build the operator's image from this checkout, and install it in a lab's cluster."""
     from cpkit.cli.operator import print_installed
     from cpkit.inventory.load import load_inventory
@@ -125,10 +140,10 @@ def operator(name: NameArgument = "lab") -> None:
     from cpkit.operations.operator import OperatorOptions, install_operator
 
     cluster = load_inventory(name)
-    with run_view() as view:
+    with run_view(output) as view:
         image = load_image(cluster, view)
         changed = install_operator(cluster, OperatorOptions(image), view, confirm=lambda _: None)
-    print_installed(changed)
+    print_installed(changed, output)
 
 
 @lab_app.command("list", epilog=examples("cpkit lab list", "cpkit lab list -o json"))
@@ -171,36 +186,37 @@ def stop(
     nodes: NodesArgument,
     *,
     power: Annotated[bool, typer.Option("--power", help="Cut the power instead of shutting down.")] = False,
+    output: OutputOption = "table",
 ) -> None:
     """Shut machines down; their disks stay."""
     from cpkit.lab.faults import stop
 
-    _on_nodes(nodes, "stopped", lambda layout, machines: stop(layout, machines, power=power))
+    _on_nodes(nodes, output, "stopped", lambda layout, machines: stop(layout, machines, power=power))
 
 
 @lab_app.command(epilog=examples("cpkit lab start cp2"))
-def start(nodes: NodesArgument) -> None:
+def start(nodes: NodesArgument, output: OutputOption = "table") -> None:
     """Start stopped machines, and wait until they accept SSH."""
     from cpkit.lab.faults import start
 
-    with run_view() as view:
-        _on_nodes(nodes, "started", lambda layout, machines: start(layout, machines, _progress(view)))
+    with run_view(output) as view:
+        _on_nodes(nodes, output, "started", lambda layout, machines: start(layout, machines, _progress(view)))
 
 
 @lab_app.command(epilog=examples("cpkit lab pause cp1"))
-def pause(nodes: NodesArgument) -> None:
+def pause(nodes: NodesArgument, output: OutputOption = "table") -> None:
     """Freeze all processes of machines: they keep their connections and answer nothing."""
     from cpkit.lab.faults import pause
 
-    _on_nodes(nodes, "frozen", pause)
+    _on_nodes(nodes, output, "frozen", pause)
 
 
 @lab_app.command(epilog=examples("cpkit lab unpause cp1"))
-def unpause(nodes: NodesArgument) -> None:
+def unpause(nodes: NodesArgument, output: OutputOption = "table") -> None:
     """Unfreeze machines."""
     from cpkit.lab.faults import unpause
 
-    _on_nodes(nodes, "unfrozen", unpause)
+    _on_nodes(nodes, output, "unfrozen", unpause)
 
 
 @lab_app.command(epilog=examples("cpkit lab partition cp1", "cpkit lab partition cp1 --from cp2 --from lb1 --one-way"))
@@ -211,6 +227,7 @@ def partition(
         list[str] | None, typer.Option("--from", metavar="NODE", help="Only from this node; may be repeated.")
     ] = None,
     one_way: Annotated[bool, typer.Option("--one-way", help="Drop only what NODE sends.")] = False,
+    output: OutputOption = "table",
 ) -> None:
     """Cut a machine off from the others until `cpkit lab heal` or a restart; SSH from this host still works."""
     from cpkit.lab.faults import partition
@@ -221,17 +238,19 @@ def partition(
     chosen = named or [other for other in layout.machines if other != machine]
     partition(layout, machine, chosen, one_way=one_way)
     how = "no longer reaches" if one_way else "is cut off from"
-    echo(f"{_node_name(layout, machine)} {how} {', '.join(other.name for other in chosen)}.")
+    names = [other.name for other in chosen]
+    text = f"{_node_name(layout, machine)} {how} {', '.join(names)}."
+    print_result(output, text, lab=layout.name, node=machine.name, cut_from=names, one_way=one_way)
 
 
 @lab_app.command(epilog=examples("cpkit lab heal", "cpkit lab heal t1"))
-def heal(name: NameArgument = "lab") -> None:
+def heal(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     """Remove all partitions in a lab."""
     from cpkit.lab.faults import heal
     from cpkit.lab.layout import known_layout
 
     healed = heal(known_layout(name))
-    echo(f"Healed: {', '.join(healed)}." if healed else "Nothing was cut off.")
+    print_result(output, f"Healed: {', '.join(healed)}." if healed else "Nothing was cut off.", healed=[*healed])
 
 
 def _progress(view: "TextView | JsonView") -> "Callable[[str], None]":
@@ -239,7 +258,9 @@ def _progress(view: "TextView | JsonView") -> "Callable[[str], None]":
     return view.status if sys.stderr.isatty() else view.say
 
 
-def _on_nodes(nodes: list[str], done: str, work: "Callable[[Layout, list[Machine]], None]") -> None:
+def _on_nodes(
+    nodes: list[str], output: OutputFormat, done: str, work: "Callable[[Layout, list[Machine]], None]"
+) -> None:
     """Group nodes by lab, and work on each group."""
     from cpkit.lab.layout import find_node
 
@@ -248,7 +269,8 @@ def _on_nodes(nodes: list[str], done: str, work: "Callable[[Layout, list[Machine
         grouped.setdefault(layout, []).append(machine)
     for layout, machines in grouped.items():
         work(layout, machines)
-        echo(f"{', '.join(_node_name(layout, machine) for machine in machines)}: {done}.")
+        text = f"{', '.join(_node_name(layout, machine) for machine in machines)}: {done}."
+        print_result(output, text, lab=layout.name, nodes=[machine.name for machine in machines], done=done)
 
 
 def _node_name(layout: "Layout", machine: "Machine") -> str:

@@ -328,6 +328,8 @@ def test_a_mirror_of_an_earlier_release_is_fetched_with_what_it_has(site: Site, 
     said = invoke(artifacts_app, "fetch", "--arch", "amd64", "--source", str(tmp_path / "bundle"))
     assert (said.exit_code, {*cache.targets()}) == (0, {*then})
     assert "the source lacks containerd" in said.output
+    again = invoke(artifacts_app, "export", "--arch", "amd64", "--source", str(tmp_path / "bundle"), f"{tmp_path}/next")
+    assert (again.exit_code, "the source lacks metrics-server" in again.output) == (0, True)
 
 
 def test_versions_that_cpkit_does_not_install_are_fetched_for_drills(site: Site, cache: Cache) -> None:

@@ -21,6 +21,7 @@ from cpkit.errors import CpkitError, Refused
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Cluster
 from cpkit.operations.upgrade.api_facts import ApiFacts, advise, read_broken_conversions
+from cpkit.output.progress import TextView
 from cpkit.versions import Version
 from cpkit.waiting import wait_for
 from tests.contract import control_plane
@@ -86,7 +87,7 @@ def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.C
     assert refused.value.node == "wk1"
     assert "kubectl delete pod --namespace default bare owned\n" in refused.value.hint
     with pytest.raises(Refused, match="default/bare, default/owned"):  # so kubectl says as well
-        drain(cluster, ["wk1"])
+        drain(cluster, ["wk1"], TextView())
 
 
 def create_budget(api: control_plane.Cluster, name: str, selector: dict[str, Any], **status: int) -> None:
@@ -99,7 +100,9 @@ def create_budget(api: control_plane.Cluster, name: str, selector: dict[str, Any
     api.kubectl("patch", "poddisruptionbudget", name, "--subresource=status", "--type=merge", f"--patch={patch}")
 
 
-def test_budgets_that_allow_no_eviction_are_named_before_a_drain(api: control_plane.Cluster, cluster: Cluster) -> None:
+def test_budgets_that_allow_no_eviction_are_named_before_a_drain(
+    api: control_plane.Cluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     create_node(api, "wk2")
     owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "uid": "3-4", "controller": True}
     kinds = dict.fromkeys(("db", "queue", "agent", "cache", "mail"), "StatefulSet") | {"agent": "DaemonSet"}
@@ -134,6 +137,10 @@ def test_budgets_that_allow_no_eviction_are_named_before_a_drain(api: control_pl
     assert found[0].text == "it cannot be drained: the PodDisruptionBudget labelled in default does not let db-0 go"
     assert [each.node for each in found] == ["wk2", "wk2"]
     assert not [*refuse_held_pods(held, ["wk1"])]
+    monkeypatch.setattr(kubelets, "DRAIN_TIMEOUT", 2.0)
+    with pytest.raises(Refused, match="it cannot be drained"):
+        drain(cluster, ["wk2"], TextView(), selector="app=db")
+    assert "the PodDisruptionBudget labelled in default does not let db-0 go yet" in "".join(capsys.readouterr())
 
 
 def test_no_other_node_is_drained_while_evicted_pods_are_missing(
@@ -162,7 +169,7 @@ def test_no_other_node_is_drained_while_evicted_pods_are_missing(
         changed.append(limit)
 
     def upgrade(*names: str) -> None:
-        plays = SimpleNamespace(cluster=cluster, play=play, step=lambda *_words, **_more: nullcontext())
+        plays = SimpleNamespace(cluster=cluster, play=play, listener=TextView(), step=lambda *_, **_more: nullcontext())
         kubelets.change_kubelets(cast("Plays", plays), names, Halt(), {}, verb="Upgrade", at_once=1)
 
     monkeypatch.setattr(kubelets, "require_ready", lambda *_words: None)  # no kubelet runs here

@@ -19,23 +19,14 @@ from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import OF_NEW_CLUSTERS
 from cpkit.operations.lab.kubeadm import run_as_root
 from cpkit.operations.lab.kubeadm_files import PAUSE
-from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, bootstrap, kubectl, wait_until
 from tests.e2e.issuer import Issuer, signed, start_issuer
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
-from tests.e2e.workloads import start_workloads, undisturbed
+from tests.e2e.workloads import CLOSED, start_workloads, undisturbed
 
 pytestmark = pytest.mark.long
 
 MONITORING = Path(__file__).parents[2] / "docs" / "monitoring"
-CLOSED = """
-kind: NetworkPolicy
-apiVersion: networking.k8s.io/v1
-metadata: {name: closed, namespace: kube-system}
-spec:
-  podSelector: {matchLabels: {k8s-app: kube-dns}}
-  ingress: [{ports: [{port: dns, protocol: UDP}, {port: dns-tcp}, {port: 8080}]}]
-"""
 
 
 def cpkit(cluster: Cluster, *words: str, code: int = Exit.OK) -> str:
@@ -239,16 +230,6 @@ def test_a_silent_issuer_is_named_and_stops_nothing(cluster: Cluster, issuers: t
     assert f"the issuer {second.url} does not answer" in cpkit(cluster, "reconfigure", "--yes", "--only", "cp1")
     assert ("api.issuers", "cp1") in cluster.wait_until_healthy().problems("warn")
     assert users(cluster, first.token()) == {"one:ada@example.org"}
-
-
-def test_a_policy_holds_while_its_nodes_are_upgraded(cluster: Cluster) -> None:
-    set_variables(cluster.lab, kube_apiserver_authentication=[])
-    address = cluster.kubectl("get", "service", "kube-dns", "-n", "kube-system", "-o", "jsonpath={.spec.clusterIP}")
-    ask = f"curl --silent --max-time 0.3 --output /dev/null http://{address}:9153/metrics && touch /run/reached"
-    cluster.lab.on("wk1", f"systemd-run --unit=asking sh -c 'while true; do {ask}; echo >>/run/asked; sleep 0.2; done'")
-    with undisturbed(cluster, drains=True):
-        cpkit(cluster, "upgrade", "rolling", "--to", [*version_table().minors][-1], "--yes", "--no-backup")
-    assert int(cluster.lab.on("wk1", "test ! -e /run/reached && wc --lines </run/asked")) > 100
 
 
 def test_all_is_switched_off_and_flags_and_earlier_tokens_work(

@@ -15,7 +15,7 @@ from cpkit.inventory.load import load_inventory
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
-from tests.e2e.workloads import start_workloads, undisturbed
+from tests.e2e.workloads import policy_holds, start_workloads, undisturbed
 
 NEWEST = [*version_table().minors.values()][-1].kubernetes
 
@@ -66,9 +66,10 @@ def test_bootstrap_installs_a_healthy_cluster_and_a_second_run_changes_nothing(j
     journey.cpkit("plan")
 
 
-def test_pods_answer_through_their_service(journey: Journey) -> None:
+def test_pods_answer_through_their_service_and_nodes_are_measured(journey: Journey) -> None:
     start_workloads(journey.cluster)
     assert {pod.split()[1] for pod in journey.cluster.pods().values()} == {"wk1", "wk2"}
+    wait_until(lambda: journey.cluster.try_kubectl("top", "nodes", "--no-headers")[1].count("%") == 10, 120)
 
 
 def test_a_backup_is_proven_by_a_drill(journey: Journey) -> None:
@@ -90,8 +91,8 @@ def test_certificates_are_renewed_under_load(journey: Journey) -> None:
     assert not before & journey.serials()
 
 
-def test_an_upgrade_under_load_loses_nothing(journey: Journey) -> None:
-    with undisturbed(journey.cluster, drains=True):
+def test_an_upgrade_under_load_loses_nothing_and_opens_no_policy(journey: Journey) -> None:
+    with policy_holds(journey.cluster), undisturbed(journey.cluster, drains=True):
         journey.cpkit("upgrade", "rolling", "--to", str(NEWEST), "--yes")
     kubelets = journey.cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[*].status.nodeInfo.kubeletVersion}")
     assert kubelets.split() == [f"v{NEWEST}"] * 5
@@ -114,6 +115,8 @@ def test_a_restore_recovers_deleted_objects(journey: Journey) -> None:
 
 def test_a_lost_machine_is_replaced_under_load(journey: Journey) -> None:
     lab = journey.cluster.lab
+    mistyped = run_cpkit("node", "remove", "cp33", "-i", lab.name)
+    assert (mistyped.returncode, "Did you mean cp3?" in mistyped.stderr) == (Exit.USAGE, True)
     lab.power_off("cp3")
     # Whoever was just connecting to it gets no answer, until the balancers know.
     journey.cluster.wait_for_health(lambda health: ("lb.backends", "cp3") in health.problems("fail"))

@@ -15,6 +15,14 @@ from tests.e2e.load import load
 
 FOLDER = Path(__file__).parent
 METRIC = "/apis/external.metrics.k8s.io/v1beta1/namespaces/default/queue_messages_ready"
+CLOSED = """
+kind: NetworkPolicy
+apiVersion: networking.k8s.io/v1
+metadata: {name: closed, namespace: kube-system}
+spec:
+  podSelector: {matchLabels: {k8s-app: kube-dns}}
+  ingress: [{ports: [{port: dns, protocol: UDP}, {port: dns-tcp}, {port: 8080}]}]
+"""
 
 
 def start_workloads(cluster: Cluster) -> None:
@@ -69,3 +77,22 @@ def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") ->
     assert not more, more
     changed = {node for node, since in cluster.ready_since().items() if since != nodes.get(node)} - {besides}
     assert drains or (cluster.pods(), changed) == (pods, set()), (pods, changed)
+
+
+@contextmanager
+def policy_holds(cluster: Cluster) -> Iterator[None]:
+    """Close a port of the DNS Pods by a NetworkPolicy, and check that wk1 does not get through during the body."""
+    address = cluster.kubectl("get", "service", "kube-dns", "-n", "kube-system", "-o", "jsonpath={.spec.clusterIP}")
+    ask = f"curl --silent --max-time 0.5 --output /dev/null http://{address}:9153/metrics"
+
+    def answers() -> bool:
+        return "yes" in cluster.lab.on("wk1", f"for each in $(seq 8); do {ask} && echo yes; done; true")
+
+    wait_until(answers, 30)
+    cluster.kubectl("apply", "--filename=-", stdin=CLOSED)
+    wait_until(lambda: not answers(), 60)
+    loop = f"while true; do {ask} && date >>/run/reached; echo >>/run/asked; sleep 0.2; done"
+    cluster.lab.on("wk1", f"touch /run/reached; systemd-run --unit=asking sh -c '{loop}'")
+    yield
+    assert int(cluster.lab.on("wk1", "systemctl stop asking; wc --lines </run/asked")) > 100
+    assert not cluster.lab.on("wk1", "cat /run/reached")

@@ -16,6 +16,7 @@ from cpkit.operations.rotate_ca import plan_ca_rotation
 from cpkit.operations.upgrade import plan
 from cpkit.operations.upgrade.api_facts import ApiFacts
 from cpkit.operations.upgrade.refusals import refuse_silent_workers
+from cpkit.output.progress import TextView
 from cpkit.snapshot.model import DRAINED
 from tests.unit.health_snapshots import Raw, captured, host, snapshot_with, unreachable
 
@@ -92,6 +93,7 @@ def test_a_drain_that_a_budget_blocks_names_it_and_lets_pods_back(monkeypatch: p
     drained = listed("Node", "wk1", metadata={"annotations": {DRAINED: "true"}}, spec={})
     answers: dict[tuple[str, ...], Any] = {
         ("get", "nodes"): {"items": [drained]},
+        ("get", "poddisruptionbudgets"): {"items": []},
         ("get", "pods,poddisruptionbudgets"): {
             "items": [*pods, budget("web", "web"), budget("db", "db"), budget("loose", "db", allowed=1)]
         },
@@ -108,6 +110,6 @@ def test_a_drain_that_a_budget_blocks_names_it_and_lets_pods_back(monkeypatch: p
 
     monkeypatch.setattr(kubelets, "kubectl", kubectl)
     with pytest.raises(Refused, match="PodDisruptionBudget db in shop does not let db-0 go"):
-        kubelets.drain(cast("Cluster", None), ["wk1"])
+        kubelets.drain(cast("Cluster", None), ["wk1"], TextView())
     changes = [json.loads(words[-1].removeprefix("--patch="))["spec"] for words in calls if words[0] == "patch"]
     assert changes == [{"unschedulable": True}, {"unschedulable": False}]

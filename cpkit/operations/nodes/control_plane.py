@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from cpkit.change.binaries import fetch_binaries
-from cpkit.change.kubelets import drain, name_budgets, runs_pods
+from cpkit.change.kubelets import drain, runs_pods
 from cpkit.change.members import hand_over_leadership, members_over_ssh
 from cpkit.change.refusals import require_drainable
 from cpkit.change.stage import refuse_taken_names, refuse_unknown_members
@@ -27,6 +27,7 @@ from cpkit.operations.nodes.state import (
     member_state,
     refuse_during_restore,
     refuse_unfinished_change,
+    refuse_unknown_names,
     refuse_unreachable_but_alive,
     require_others_healthy,
     with_planned_members,
@@ -73,6 +74,7 @@ def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, con
 def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
     """Remove nodes. They leave the inventory last, so the same command resumes an interrupted run."""
     names = options.nodes
+    refuse_unknown_names(cluster, names)
     with open_node_change(cluster, cluster, options, listener, "node-remove") as change:
         with change.step("Read the cluster"):
             snapshot = with_planned_members(collect_with_retries(cluster, names), names)
@@ -233,8 +235,7 @@ def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[Mem
     with change.locked(present):
         if serving := [name for name in names if name in healthy and runs_pods(snapshot, name)]:
             with change.step(f"Drain {join(serving)}", nodes=serving):
-                name_budgets(change.cluster, serving, change.listener)
-                drain(change.cluster, serving)
+                drain(change.cluster, serving, change.listener)
         dead = set(names) - healthy
         remove_members(dead, dead)
         _update_balancers(change, snapshot, [name for name in present if name not in names], names)

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 from cpkit.change.in_progress import new_cas, restore_in_progress
 from cpkit.change.kubelets import runs_pods
+from cpkit.change.members import CALL_TIMEOUT
 from cpkit.change.refusals import require_inventory_versions
 from cpkit.change.stage import refuse_newer_kubelets
-from cpkit.errors import Refused
+from cpkit.errors import CpkitError, Refused, require_known
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import gate_checks, judge, raise_blocking
 from cpkit.health.gate import spare_balancers
@@ -15,6 +16,7 @@ from cpkit.health.quorum import State, join, membership
 from cpkit.inventory.spec import Cluster
 from cpkit.pki.ca_rotation import option_names
 from cpkit.snapshot.collect import collect_until, read_restore_facts
+from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import NodeFacts, Snapshot
 
 ETCD_PORT, API_PORT = 2380, 6443
@@ -39,6 +41,19 @@ def collect_with_retries(cluster: Cluster, besides: Collection[str], *, new_mach
         return name not in besides or machine_is_new or etcd_may_run or pods_run
 
     return collect_until(cluster, is_complete, timeout=REACHABLE_TIMEOUT)
+
+
+def refuse_unknown_names(cluster: Cluster, names: Collection[str]) -> None:
+    """Refuse a mistyped name before all machines are read; one that the inventory lacks may still be a member's."""
+    known = [node.name for node in (*cluster.control_plane, *cluster.workers)]
+    for member in cluster.members.values() if {*names} - {*known} else ():
+        try:
+            with open_member(member, timeout=CALL_TIMEOUT) as client:
+                members = [row.name or row.id for row in client.members()]
+        except CpkitError:
+            continue
+        require_known(names, dict.fromkeys([*known, *members]), "a Node of the inventory or a member of etcd")
+        return
 
 
 def member_row(snapshot: Snapshot, name: str) -> MemberRow | None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from cpkit.change.binaries import fetch_binaries
-from cpkit.change.kubelets import drain, name_budgets, require_ready, runs_pods
+from cpkit.change.kubelets import drain, require_ready, runs_pods
 from cpkit.change.refusals import require_drainable
 from cpkit.change.stage import refuse_taken_names, refuse_workers_alone
 from cpkit.errors import Refused
@@ -123,8 +123,7 @@ def _take_out_workers(change: NodeChange, snapshot: Snapshot, names: Sequence[st
     """Drain workers, and stop them before their Nodes are deleted: a kubelet that runs on would not register again."""
     if serving := [name for name in names if runs_pods(snapshot, name)]:
         with change.step(f"Drain {join(serving)}", nodes=serving):
-            name_budgets(change.cluster, serving, change.listener)
-            drain(change.cluster, serving)
+            drain(change.cluster, serving, change.listener)
     if reachable := [name for name in names if snapshot.nodes[name].host]:
         with change.step(f"Stop the kubelet on {join(reachable)}, and move everything aside", nodes=reachable):
             change.play("worker_remove.yml", [*change.servers, *reachable])
