@@ -1,6 +1,11 @@
-"""Draw the health page of the README, from a reading of a real cluster that had lost a node."""
+"""Draw the health page of the README, from a reading of a real cluster that had lost a node.
+
+Given a page of `cpkit runs report`, also take the timeline of docs/runbooks/upgrade.md from it.
+"""
 
 import io
+import re
+import sys
 from pathlib import Path
 
 from rich.terminal_theme import MONOKAI
@@ -22,5 +27,18 @@ def draw() -> str:
     return svg[: svg.index("@font-face")] + svg[svg.index(".health-matrix") :]
 
 
+def timeline(page: str) -> str:
+    """A report's drawing as a file of its own, in the light colours, as not every viewer knows variables."""
+    colours = dict(reversed(re.findall(r"(--\w+): (#\w+)", page)))
+    rules = page[page.index("svg text {") : page.index(".legend {")]
+    style = re.sub(r"var\((--\w+)\)", lambda found: colours[found[1]], rules)
+    opening, _, drawing = page.partition("<svg ")[2].partition("</svg>")[0].partition(">")
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" {opening} font-family="sans-serif" font-size="12">'
+    head += '<rect width="100%" height="100%" fill="#fff"/>'
+    return f"{head}<style>{style}</style>{re.sub('<title>[^<]*</title>', '', drawing)}</svg>\n"
+
+
 if __name__ == "__main__":
     PICTURE.write_text(draw())
+    for report in sys.argv[1:]:
+        (PICTURE.parent / "runbooks" / "upgrade.svg").write_text(timeline(Path(report).read_text()))
