@@ -60,19 +60,7 @@ def fetch(
 
     They come from the release site, or are built from Go modules where it is unreachable. Downloads resume.
     """
-    from cpkit.binaries.fetch import NotThere
-    from cpkit.versions import version_table
-
-    wanted = Wanted(version, etcd_version, arch or "", only, image, inventory)
-    try:
-        entries = _fetch(wanted, source, output)
-    except NotThere as error:
-        if version or inventory:
-            raise
-        try:  # a bundle of an earlier release has the version that was the default then
-            entries = _fetch(replace(wanted, versions=[str(version_table().unnamed)]), source, output)
-        except NotThere:
-            raise error from None
+    entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     lines = (
         f"{each.target}: {len(each.binaries)} binaries, {_size(each.size)}, in {each.directory}" for each in entries
     )
@@ -171,7 +159,23 @@ class Wanted:
 
 
 def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
-    """Fetch what is wanted; a mirror may lack what earlier releases did not install."""
+    """Fetch what is wanted; a mirror of an earlier release has the version that was the default then."""
+    from cpkit.binaries.fetch import NotThere
+    from cpkit.versions import version_table
+
+    try:
+        return _fetch_each(wanted, source, output)
+    except NotThere as error:
+        if wanted.versions or wanted.inventory:
+            raise
+        try:
+            return _fetch_each(replace(wanted, versions=[str(version_table().unnamed)]), source, output)
+        except NotThere:
+            raise error from None
+
+
+def _fetch_each(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
+    """A mirror may lack what earlier releases did not install."""
     from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, RUNC
     from cpkit.binaries.fetch import OPEN, NotThere, Registries, fetch, image_targets
     from cpkit.inventory.load import load_inventory

@@ -356,6 +356,7 @@ def open_(
     passphrase_file: PassphraseFileOption = None,
     allow_unencrypted: AllowUnencryptedOption = False,
     scratch: ScratchOption = None,
+    output: OutputOption = "table",
 ) -> None:
     """Serve a backup on this machine until Ctrl-C, to look into it and copy objects with kubectl.
 
@@ -364,7 +365,7 @@ def open_(
     from cpkit.backup.store import find_backup
     from cpkit.operations.drill import DrillOptions, open_backup
 
-    view = run_view()
+    view = run_view(output)
     for each in (signal.SIGTERM, signal.SIGHUP):  # clean up when the terminal is closed, too
         signal.signal(each, signal.default_int_handler)
     with _open_store(store, inventory) as (opened, cluster, trust):
@@ -376,7 +377,8 @@ def open_(
                 open_backup(DrillOptions(opened, manifest, key, scratch), view) as kubeconfig,
                 suppress(KeyboardInterrupt),
             ):
-                echo(OPENED.format(name=manifest.name, kubeconfig=kubeconfig))
+                text = OPENED.format(name=manifest.name, kubeconfig=kubeconfig)
+                print_result(output, text, backup=manifest.name, kubeconfig=kubeconfig)
                 while True:
                     time.sleep(1)  # signal.pause() would miss a signal that came just before it
         finally:
@@ -457,14 +459,17 @@ def delete(
 
 
 @backup_app.command(epilog=examples("cpkit backup key ~/backup.key"))
-def key(file: Annotated[Path, typer.Argument(help="The new file for the private key.")]) -> None:
+def key(
+    file: Annotated[Path, typer.Argument(help="The new file for the private key.")], output: OutputOption = "table"
+) -> None:
     """Make a key pair for backups: the private key goes into the file, the public key is printed.
 
     Keep the file away from the cluster and from the store: it decrypts every backup, and without it none can be read.
     """
     from cpkit.backup.keys import make_identity
 
-    echo(make_identity(file.expanduser()))
+    recipient = make_identity(file.expanduser())
+    print_result(output, recipient, recipient=recipient, identity=file.expanduser())
 
 
 def _to_json(value: Any) -> str:

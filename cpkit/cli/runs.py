@@ -93,6 +93,7 @@ def report(
         Path | None,
         typer.Option("--file", metavar="FILE", help="The page.", show_default="report.html in the run directory"),
     ] = None,
+    output: OutputOption = "table",
 ) -> None:
     """Draw a run as an HTML page: the changes of each node and the API's availability over time."""
     from cpkit.history import find_run
@@ -102,7 +103,7 @@ def report(
     path = file or record.directory / PAGE
     if path.is_dir():
         raise UsageError(f"{path} is a directory", hint=f"Name a file: --file {path / PAGE}")
-    echo(f"Report: {write_report(record, path)}")
+    print_result(output, f"Report: {write_report(record, path)}", report=path)
 
 
 def _cluster_name(inventory: str) -> str:

@@ -1,13 +1,17 @@
 """Every command can be called, and the confirmation of a plan."""
 
 import io
+import json
 import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
+from typer import Context
+from typer.main import get_command
 
 from cpkit.cli.app import COMMANDS, app
 from cpkit.cli.options import confirm_by_name, confirm_with, run_view
@@ -19,6 +23,28 @@ from tests.contract.cli import invoke
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_that_is_listed_exists(name: str) -> None:
     assert f"cpkit {name}" in invoke(app, name, "--help").stdout
+
+
+def commands_in(command: Any, name: str = "cpkit") -> dict[str, Any]:
+    if not hasattr(command, "list_commands"):
+        return {name: command}
+    context = Context(command)
+    below = (command.resolve_command(context, [each]) for each in command.list_commands(context))
+    return {full: last for each, one, _ in below for full, last in commands_in(one, f"{name} {each}").items()}
+
+
+def test_every_result_can_be_had_as_json(tmp_path: Path) -> None:
+    without = {
+        name for name, each in commands_in(get_command(app)).items() if "output" not in {p.name for p in each.params}
+    }
+    # These print a document, run another program, or never end.
+    assert without == {
+        f"cpkit {name}" for name in ("schema", "completion", "operator manifests", "operator run", "lab ssh")
+    }
+    said = json.loads(invoke(app, "backup", "key", str(tmp_path / "key"), "-o", "json").stdout)
+    assert (said["recipient"][:4], said["identity"]) == ("age1", str(tmp_path / "key"))
+    words = ("init", str(tmp_path / "new"), "--control-plane", "a=192.0.2.1", "--endpoint", "192.0.2.1", "-o", "json")
+    assert Path(json.loads(invoke(app, *words).stdout)["inventory"], "hosts.yml").exists()
 
 
 class Terminal(io.StringIO):

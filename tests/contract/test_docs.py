@@ -15,12 +15,15 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 GONE = {"resume"}  # named as such
 
 
-def commands_of(text: str) -> list[list[str]]:
+def blocks_of(text: str) -> list[str]:
+    return re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+def commands_of(text: str, *, spans: bool = True) -> list[list[str]]:
     """The words after `cpkit`, in blocks and in code spans."""
-    blocks = "".join(re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)).replace("\\\n", " ")
-    found = re.findall(r"(?:^|\$ |; |  )cpkit ([^#;|>\n]+)", blocks, re.MULTILINE) + re.findall(
-        r"`cpkit ([^`]+)`", text
-    )
+    blocks = "".join(blocks_of(text)).replace("\\\n", " ")
+    found = re.findall(r"(?:^|\$ |; |  )cpkit ([^#;|>\n]+)", blocks, re.MULTILINE)
+    found += re.findall(r"`cpkit ([^`]+)`", text) if spans else []
     return [words for line in found if (words := line.split())[0] not in GONE and not words[0].startswith("-")]
 
 
