@@ -30,6 +30,8 @@ from cpkit.versions import Version, version_table
 MAX_PORT = 65535
 # What a new inventory switches on. One that does not name these keeps its cluster as it is.
 OF_NEW_CLUSTERS = dict.fromkeys(("cluster_network_policy", "cluster_metrics_server", "cluster_metrics_relay"), True)
+# No API server may have these alone or change them: Services and tokens depend on them.
+SHARED_API_FLAGS = ("service-cluster-ip-range", "service-account-issuer")
 API_PORT = 6443
 STORES = "an absolute path, sftp://user@host/path or s3://bucket/prefix?endpoint=https://…&region=…"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.IGNORECASE)
@@ -622,9 +624,9 @@ class ClusterSpec(BaseModel):
 
     @property
     def shared_api_flags(self) -> dict[str, str]:
-        """Flags that no API server may have alone or change: tokens and Services depend on them."""
-        flags = {"service-cluster-ip-range": str(self.cluster_service_cidr), "service-account-issuer": self.issuer}
-        return {name: value for name, value in flags.items() if name not in self.kube_apiserver_extra_args}
+        """The values of SHARED_API_FLAGS, but for those that the user has set as flags."""
+        flags = zip(SHARED_API_FLAGS, (str(self.cluster_service_cidr), self.issuer), strict=True)
+        return {name: value for name, value in flags if name not in self.kube_apiserver_extra_args}
 
     @property
     def etcd(self) -> Version:

@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.inventory.spec import Cluster, Node
 from cpkit.pki.certificates import Profile
+from cpkit.snapshot import agent
 
 
 @dataclass(frozen=True)
@@ -208,6 +209,11 @@ class Host:
     peers: dict[str, str] = field(default_factory=dict)  # "cp2:2380" -> "" or why it cannot be reached
     uptime: float = 0.0  # seconds since boot when the agent ran
     missing: dict[str, str] = field(default_factory=dict)  # fact -> why it could not be read
+
+    def other_flags(self, wanted: Mapping[str, str]) -> list[str]:
+        """Those of these flags that its API server has with another value."""
+        digests = agent.flags("\0".join(["", *(f"--{name}={value}" for name, value in wanted.items())]).encode())
+        return [name for name, digest in digests.items() if self.flags.get(name, digest) != digest]
 
 
 @dataclass(frozen=True)

@@ -200,12 +200,12 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
     )
     machine = given(machine, "kubelet", "--cloud-provider=external")
     issuers = ("--service-account-issuer=https://new.example", "--service-account-issuer=https://old.example")
-    machine = given(machine, "kube-apiserver", *issuers)
+    machine = given(machine, "kube-apiserver", *issuers, "--tls-sni-cert-key=a,b", "--tls-sni-cert-key=c,d")
     cp2 = given(second(machine), "kube-controller-manager", "--node-monitor-period=2s")
     cluster = replace(CLUSTER, dns="10.96.0.3", kube_proxy="mode: ''\nconntrack: {maxPerCore: null}")
     found = settings_of({"cp1": machine, "cp2": cp2}, cluster)
     assert found.lost == (
-        "kube-apiserver: --service-account-issuer several times: https://new.example and https://old.example",
+        "kube-apiserver: --tls-sni-cert-key several times: a,b and c,d",
         "kube-apiserver: HTTPS_PROXY in its environment",
         "kubelet: --cloud-provider=external",
         "kube-apiserver: the file of --encryption-provider-config=/etc/kubernetes/enc.yaml",
@@ -213,6 +213,8 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
         "the cluster's DNS: its address is 10.96.0.3, and would be 10.96.0.10",
     )
     assert found.values["kube_proxy_config"] == {"mode": "iptables"}
+    assert found.values["kube_apiserver_extra_args"]["service-account-issuer"] == "https://new.example"
+    assert found.values["kube_apiserver_earlier_issuers"] == ["https://old.example"]
 
 
 def test_the_names_that_users_gave_to_api_servers_are_kept() -> None:

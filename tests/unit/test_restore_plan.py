@@ -11,7 +11,7 @@ import pytest
 
 from cpkit.ansible import Play
 from cpkit.backup.archive import Manifest, Object, archive_name
-from cpkit.backup.contents import COMPARED_FILES
+from cpkit.backup.contents import API_SERVERS, COMPARED_FILES
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.change.in_progress import restore_in_progress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
@@ -19,6 +19,7 @@ from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import (
     RestoreOptions,
+    check_kubeadm_servers,
     cluster_without_lost,
     find_objections,
     next_revision,
@@ -28,9 +29,11 @@ from cpkit.operations.restore.checks import (
 )
 from cpkit.operations.restore.restore import CheckedRestore, format_plan, wrong_counts
 from cpkit.pki.authorities import ENCRYPTION
+from cpkit.snapshot import agent
 from cpkit.snapshot.collect import RESTORE_STAGES, RestoreFacts, RestoreMarker
 from cpkit.snapshot.model import Disk
 from tests.unit.cases import cases
+from tests.unit.health_snapshots import host, snapshot_with
 from tests.unit.manifests import make_manifest
 
 NAMES = ("cp1", "cp2", "cp3")
@@ -407,6 +410,20 @@ def test_a_resumed_restore_keeps_its_revision() -> None:
     found = restore_in_progress(facts_with(cp2=begun))
     assert found is not None
     assert found.revision == 1_900_000_000_000
+
+
+@pytest.mark.parametrize(("issuer", "refused"), [("https://new.example", False), ("https://other.example", True)])
+def test_kubeadms_api_servers_are_compared_as_they_run(issuer: str, refused: bool) -> None:
+    """Its inventory has neither the second family of addresses nor, if it was written by hand, the issuer."""
+    networks, old = "--service-cluster-ip-range=10.7.0.0/16,fd00::/108", "--service-account-issuer=https://old.example"
+    lines = "".join(f"    - {flag}\n" for flag in (networks, "--service-account-issuer=https://new.example", old))
+    taken = backup(without("units/kube-apiserver.service") | {API_SERVERS[1]: lines.encode()})
+    adopted = replace(cluster(), spec=cluster().spec.model_copy(update={"cluster_layout": "kubeadm"}))
+    running = agent.flags(f"kube-apiserver\0{networks}\0--service-account-issuer={issuer}\0{old}".encode())
+    snapshot = snapshot_with(lambda raw: host(raw, "cp2").update(flags=running))
+    snapshot = replace(snapshot, plan=replace(snapshot.plan, layout="kubeadm", control_plane={"cp2": ""}))
+    found = [*find_objections(adopted, taken, facts_with(), None), *check_kubeadm_servers(taken, snapshot)]
+    assert [each.node for each in found if each.check == "restore.settings"] == (["cp2"] if refused else [])
 
 
 def test_settings_that_the_data_depends_on_must_match() -> None:

@@ -38,6 +38,7 @@ ETCD = {
 ONLY_AT_FIRST = re.compile("initial-(cluster|election)|force-new-cluster")  # read by etcd until it has data
 OF_KUBESPRAY = re.compile("name|(peer-)?(cert|key|trusted-ca)-file|etcd-(ca|cert|key)file")
 KUBELET = {"config", "kubeconfig", "bootstrap-kubeconfig", "container-runtime-endpoint", "pod-infra-container-image"}
+ISSUER = "service-account-issuer"  # the first signs tokens, and an inventory has a variable for the others
 FILE = re.compile("(file|config)$")  # flags that name a file with more settings
 TEMPLATE = re.compile(r"\{[{%#]")  # Ansible would run what such a text says
 REFERENCE = re.compile(r"\{\{ (\w+) \}\}")
@@ -134,6 +135,7 @@ def _of_cluster(machine: Machine) -> dict[str, Any]:
         "cluster_pod_cidr": pods.partition(",")[0],
         "cluster_pod_network": "none",  # whatever connects Pods there is not cpkit's
         "cluster_dns_domain": _parse(machine.kubelet).get("clusterDomain", ""),
+        "kube_apiserver_earlier_issuers": [*server.flags.get(ISSUER, ())[1:]] if server else [],
     }
     if (leaf := certificate_from_pem(machine.certificate)) and (authority := certificate_from_pem(machine.authority)):
         found |= {"pki_key_type": _kind(leaf), "pki_leaf_days": _days(leaf), "pki_ca_days": _days(authority)}
@@ -206,7 +208,7 @@ def _deviations(component: str, name: str, machine: Machine, values: Mapping[str
         elsewhere.add("audit-policy-file")
     if component in ("kube-controller-manager", "kube-scheduler"):  # kubeadm keeps their keys in other files
         elsewhere |= {flag for flag, text in own.items() if text.startswith("/")}
-    given = {flag: texts[0] for flag, texts in process.flags.items() if len(texts) == 1}
+    given = {flag: texts[0] for flag, texts in process.flags.items() if len(texts) == 1 or flag == ISSUER}
     found = {flag: text for flag, text in given.items() if not _same(text, own.get(flag, ""))}
     found |= {flag: "" for flag in own if flag not in process.flags}
     return {flag: text for flag, text in found.items() if flag not in elsewhere and not ONLY_AT_FIRST.match(flag)}
@@ -235,7 +237,7 @@ def _beside_flags(machines: Mapping[str, Machine]) -> Iterator[str]:
 
 def _beside(component: str, process: Process) -> Iterator[str]:
     for flag, values in process.flags.items():
-        if len(values) > 1:
+        if len(values) > 1 and flag != ISSUER:
             yield f"{component}: --{flag} several times: {join(values)}"
         elif component == "kubelet" and flag not in KUBELET:
             yield f"{component}: {_flag(flag, values[0])}"

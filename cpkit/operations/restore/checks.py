@@ -14,7 +14,7 @@ from cpkit.change.in_progress import Facts, RestoreInProgress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_known
 from cpkit.health.checks import Finding
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.spec import SHARED_API_FLAGS, Cluster
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
 from cpkit.snapshot.model import Snapshot
@@ -165,21 +165,25 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
         text = "the backup was taken without quorum and may lack the last writes"
         yield Finding("restore.quorum", "", "warn", text, "")
     flags = read_flags(api_server(backup.files))
-    for name, value in spec.shared_api_flags.items():
+    for name, value in spec.shared_api_flags.items() if spec.cluster_layout == "cpkit" else ():
         if flags.get(name, value) != value:
             yield _fail("settings", f"the backup's API server had --{name}={flags[name]}, the inventory sets {value}")
 
 
-def check_encryption(backup: VerifiedBackup, snapshot: Snapshot) -> Iterator[Finding]:
-    """API servers of kubeadm's have their encryption keys anywhere, so they are compared as the running ones see them.
+def check_kubeadm_servers(backup: VerifiedBackup, snapshot: Snapshot) -> Iterator[Finding]:
+    """Compare a backup with kubeadm's API servers as they run: their flags and keys are not the inventory's.
 
-    One without any is recorded in a backup as one that does not encrypt.
+    One without encryption keys is recorded in a backup as one that does not encrypt.
     """
     if snapshot.plan.layout != "kubeadm":
         return
     expected = backup.digests.get(archive_name(ENCRYPTION), "")
     plain = hashlib.sha256(UNENCRYPTED).hexdigest()
+    shared = {flag: value for flag, value in read_flags(api_server(backup.files)).items() if flag in SHARED_API_FLAGS}
     for name, facts in snapshot.control_plane.items():
+        for flag in facts.host.other_flags(shared) if facts.host else ():
+            text = f"the backup's API server had --{flag}={shared[flag]}, and this one has another"
+            yield _fail("settings", text, node=name, hint="Put that value back into its manifest first.")
         found = facts.host.files.get(ENCRYPTION, "") if facts.host else ""
         if found == hashlib.sha256().hexdigest():
             found = plain

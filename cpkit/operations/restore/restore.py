@@ -31,7 +31,7 @@ from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import (
     MIB,
     RestoreOptions,
-    check_encryption,
+    check_kubeadm_servers,
     check_machines,
     cluster_without_lost,
     find_objections,
@@ -244,7 +244,7 @@ def _check_everything(
         objections = (
             *check_machines(cluster, manifest, options),
             *find_objections(cluster, backup, facts, found),
-            *check_encryption(backup, snapshot),
+            *check_kubeadm_servers(backup, snapshot),
             *(each for each in judge(snapshot, ["certs.valid"]) if each.level == "fail" and each.node in facts),
         )
         say_findings(objections, listener)

@@ -10,7 +10,6 @@ from cpkit.change.refusals import Refusal
 from cpkit.health import gate
 from cpkit.health.quorum import join
 from cpkit.inventory.spec import Cluster, ClusterSpec
-from cpkit.snapshot import agent
 from cpkit.snapshot.adoption import Machine, undone_by_upgrade
 from cpkit.snapshot.model import Component, Snapshot
 from cpkit.versions import Version, version_table
@@ -110,12 +109,10 @@ def refuse_binaries(cluster: Cluster, snapshot: Snapshot, target: Target) -> Ite
 def refuse_changed_settings(spec: ClusterSpec, snapshot: Snapshot) -> Iterator[Refusal]:
     """Settings that all API servers must share, and that the first upgraded one would have alone."""
     wanted = spec.shared_api_flags
-    digests = agent.flags("\0".join(["", *(f"--{name}={value}" for name, value in wanted.items())]).encode())
     for node, facts in snapshot.control_plane.items():
-        for name in wanted:
-            if facts.host and facts.host.flags.get(name, digests[name]) != digests[name]:
-                text = f"its API server has another --{name} than the inventory: {wanted[name]}"
-                yield Refusal("fixed", text, "Put the old value back into the inventory.", node)
+        for name in facts.host.other_flags(wanted) if facts.host else ():
+            text = f"its API server has another --{name} than the inventory: {wanted[name]}"
+            yield Refusal("fixed", text, "Put the old value back into the inventory.", node)
 
 
 def refuse_undone(machines: Mapping[str, Machine]) -> Iterator[Refusal]:
