@@ -12,22 +12,28 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import mean, median
+from unittest.mock import patch
 
 from bench.floor import read_files, start_by_hand
 from bench.kubeadm import renew_by_hand, upgrade_by_hand
 from bench.lab import SIZES, fresh_machines, own_lab, settle
 from bench.results import Row
-from cpkit.binaries.fetch import ensure
+from cpkit.binaries.build import build
+from cpkit.binaries.cache import Cache, Silent
+from cpkit.binaries.fetch import ensure, runtime_targets
+from cpkit.change.binaries import fetch_binaries
 from cpkit.change.members import ETCDCTL
 from cpkit.inventory.load import load_inventory
 from cpkit.kube import tls_context, write_kubeconfig
 from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import Sizes, known_layout
 from cpkit.operations.lab.kubeadm import offer_version
+from cpkit.output.progress import TextView
 from cpkit.snapshot.agent import KUBELET_UNITS, UNITS
 from cpkit.snapshot.etcd import open_member
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, ServiceRequests, bootstrap
+from tests.e2e.earlier import as_it_wrote_it, install
 from tests.e2e.kubeadm import kubeadm_cluster
 from tests.e2e.lab import run_cpkit
 from tests.e2e.load import Load, load
@@ -113,6 +119,43 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
             asked = f"kubeadm, of {peer.requests}"
             yield Row(f"failed requests, of {ours.requests}", len(ours.errors), "", asked, len(peer.errors), bound=0)
             yield Row("longest gap", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
+
+
+def measure_runtime(folder: Path) -> Iterator[Row]:
+    """Give a cluster of the release 908d81f cpkit's container runtime, while clients ask the API and a Service.
+
+    It has three control-plane nodes, a worker and a load balancer, and gets all else that has changed since as well.
+    Builds are for machines that reach no release site; they begin with nothing compiled, and have their modules.
+    """
+    earlier, table = install("908d81f", folder / "908d81f"), version_table()
+    with own_lab() as lab:
+        fresh_machines(lab.name, Sizes(control_plane=3, balancers=1, workers=1))
+        as_it_wrote_it(lab)
+        cluster = Cluster(lab, folder / "earlier.conf", "")
+        fetch_binaries(load_inventory(lab.inventory), TextView())  # a download is not part of it
+        began = time.monotonic()
+        earlier("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
+        made = time.monotonic() - began
+        cpkit("lab", "web", lab.name)
+        pods, before = cluster.pods(), cluster.restarts()
+        with clients(cluster) as (api, service):
+            seconds, _ = cpkit("reconfigure", "-i", lab.name, "--yes")
+        yield Row("`cpkit reconfigure`", seconds, peer="its bootstrap by 908d81f", peer_value=made)
+        runtimes = cluster.kubectl("get", "nodes", "-o", "jsonpath={..containerRuntimeVersion}").split()
+        wanted = f"containerd://{table.minor(table.unnamed).containerd}"
+        others = len(runtimes) - runtimes.count(wanted)
+        yield Row(f"Nodes with another runtime, of {len(runtimes)}", others, "", bound=0)
+        after = cluster.restarts()
+        yield Row("restarted containers", sum(after.get(pod, n) - n for pod, n in before.items()), "", bound=0)
+        yield Row("Pods of the Service that were replaced", len(pods.keys() - cluster.pods().keys()), "", bound=0)
+        yield from failed_requests(api, service)
+    with patch.dict(os.environ, GOCACHE=str(folder / "compiled")):
+        for target in runtime_targets(table.meant()):
+            staging = folder / target.product.name / "staging"
+            staging.mkdir(parents=True)
+            began = time.monotonic()
+            build(target, staging, staging.parent, Cache.default().root / "tools", Silent())
+            yield Row(f"building {target.product.name} {target.version}", time.monotonic() - began)
 
 
 def measure_health(cluster: Cluster) -> Iterator[Row]:
@@ -269,6 +312,7 @@ ONE_CLUSTER: Mapping[str, Callable[[Cluster], Iterator[Row]]] = {
 # These make labs of their own, beside which no other may run. They are given a folder.
 OWN_LABS: Mapping[str, Callable[[Path], Iterator[Row]]] = {
     "kubeadm": measure_kubeadm,
+    "runtime": measure_runtime,
     "size": measure_size,
     "machines": measure_machines,
 }

@@ -1,11 +1,8 @@
 """A cluster that an earlier release has installed is served by this version, with all that is in it."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -13,41 +10,16 @@ import pytest
 from ruamel.yaml import YAML
 
 from cpkit.errors import Exit
-from cpkit.inventory.spec import OF_NEW_CLUSTERS
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster
-from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
+from tests.e2e.earlier import as_it_wrote_it, install
+from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 from tests.e2e.workloads import start_workloads, undisturbed
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 NEWEST = [*version_table().minors.values()][-1].kubernetes
-
-
-def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
-    """Install a release from git into a virtual environment of its own, and return how to call it."""
-    done = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True)
-    (folder / "source").mkdir(parents=True)
-    subprocess.run(["tar", "--extract"], input=done.stdout, cwd=folder / "source", check=True)
-    subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
-    pip = (folder / "venv" / "bin" / "python", "-m", "pip", "install", "--quiet", "--editable")
-    subprocess.run([*pip, f"{folder}/source[lab,operator,s3]"], check=True)
-
-    def earlier(*words: str) -> str:
-        command, environment = [str(folder / "venv" / "bin" / "cpkit"), *words], os.environ | variables
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-        assert done.returncode == Exit.OK, done.stdout + done.stderr
-        return done.stdout
-
-    return earlier
-
-
-def as_it_wrote_it(lab: Lab) -> None:
-    """Take out of a lab's inventory what earlier releases did not write."""
-    path, later = lab.inventory / "group_vars" / "all.yml", ("cluster_kubernetes_version", *OF_NEW_CLUSTERS)
-    path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if not line.startswith(later)))
 
 
 @pytest.fixture(scope="module")

@@ -111,7 +111,9 @@ def killed_at_each_step(*words: str) -> list[str]:
                     process.kill()
                     break
         if process.returncode != -signal.SIGKILL:
-            assert process.returncode == Exit.OK, f"after {killed}: {''.join(said[-8:])}"
+            # Killed in its last task, a restore has finished all the same, and is not repeated.
+            finished = bool(killed) and "remove the snapshot" in killed[-1] and "has finished" in "".join(said)
+            assert process.returncode == Exit.OK or finished, f"after {killed}: {''.join(said[-8:])}"
             print("killed at", killed)  # noqa: T201 - a measurement
             return killed
 
@@ -231,7 +233,7 @@ def test_what_the_last_member_has_is_saved_when_nothing_answers(lab: Lab, invent
     before = lab.on("cp1", "pidof etcd")
     lab.on("cp1", f"kill {before}")
     assert wait_for(lambda: lab.on("cp1", "pidof etcd || true"), lambda pid: pid not in {"", before}, timeout=300)
-    saved = json.loads(succeed("backup", "etcd", "-i", inventory, "-o", "json"))
+    saved = json.loads(succeed("backup", "etcd", "-i", inventory, "-o", "json").splitlines()[-1])["backup"]
     assert saved["revision"] >= int(written)
     assert "cp1" in saved["source"]["node"]
     assert lab.on("cp1", "pidof etcd"), "it still waits for the others"
@@ -245,7 +247,10 @@ def test_what_the_last_member_has_is_saved_when_nothing_answers(lab: Lab, invent
 
 
 def expire(lab: Lab) -> None:
-    """Install certificates that have expired on every node, and restart everything as after a power cut."""
+    """Install certificates that have expired on every node, and end everything as a power cut does.
+
+    The API server of cp1 is left, without its etcd.
+    """
     cluster = load_inventory(lab.inventory)
     authorities = read_pki(cluster.control_plane[0])
     for node in (*cluster.control_plane, *cluster.workers):
@@ -257,8 +262,8 @@ def expire(lab: Lab) -> None:
             for file in files:
                 assert not connection.run(["tee", file.path], stdin=file.content.encode(), sudo=True, timeout=10).rc
     for node in (*cluster.control_plane, *cluster.workers):
-        programs = "kube-apiserver etcd kube-controller-manager kube-scheduler"
-        lab.on(node.name, f"systemctl stop kubelet; kill $(pidof {programs}); systemctl start --no-block kubelet")
+        pids = f"$(pidof etcd kube-controller-manager kube-scheduler {'' if node.name == 'cp1' else 'kube-apiserver'})"
+        lab.on(node.name, f"systemctl stop kubelet; kill -9 {pids}; systemctl start --no-block kubelet")
 
 
 def read_pki(node: Node) -> dict[str, str]:

@@ -75,8 +75,8 @@ def refuse_repeated_restore(facts: Facts, backup: str, *, named: bool) -> None:
         if marker.backup == backup or not named:
             raise Refused(
                 f"the restore of {marker.backup} has finished; another one would undo what was written since",
-                hint="If it was interrupted after that: cpkit bootstrap, then cpkit health. To restore another,\n"
-                "  name it. --again restores the same backup, and loses what was written since.",
+                hint="If it was interrupted then, cpkit bootstrap does the rest in a cluster of cpkit's.\n"
+                "  To restore another, name it. --again restores the same backup, and loses what was written since.",
             )
 
 

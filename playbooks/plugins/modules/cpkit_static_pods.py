@@ -15,6 +15,12 @@ options:
     type: list
     elements: str
     default: [kube-controller-manager, kube-scheduler]
+  stranded:
+    description:
+      - Also end an API server whose etcd does not run. The kubelet asks it about each static Pod before it starts that,
+        and would wait minutes for an answer.
+    type: bool
+    default: false
 author: cpkit
 """
 
@@ -31,7 +37,7 @@ import time
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_pods import end, own_processes
+from ansible.module_utils.cpkit_pods import MANIFESTS, end, own_processes, running
 
 
 def outdated(name: str) -> list[int]:
@@ -54,12 +60,15 @@ def main() -> None:
                 "elements": "str",
                 "default": ["kube-controller-manager", "kube-scheduler"],
             },
+            "stranded": {"type": "bool", "default": False},
         },
         supports_check_mode=True,
     )
     found = {name: outdated(name) for name in module.params["names"]}
-    if not module.check_mode:
-        end([pid for pids in found.values() for pid in pids], signal.SIGTERM)
+    if module.params["stranded"] and (MANIFESTS / "etcd.yaml").exists() and not running("etcd"):
+        found["kube-apiserver"] = own_processes("kube-apiserver")
+    for name, pids in () if module.check_mode else found.items():
+        end(pids, signal.SIGKILL if name == "kube-apiserver" else signal.SIGTERM)  # it needs etcd to shut down
     restarted = [name for name, pids in found.items() if pids]
     module.exit_json(changed=bool(restarted), restarted=restarted)
 

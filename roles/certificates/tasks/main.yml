@@ -32,4 +32,5 @@
 
 - name: Restart the controllers of kubeadm's that read their certificate only when they start
   cpkit_static_pods:
+    stranded: "{{ certificates__renewed.expired | length > 0 }}"
   when: cluster_layout == 'kubeadm' and inventory_hostname in groups['control_plane']
