@@ -80,7 +80,7 @@ test-long: lint upgrade-artifacts
 
 conformance: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write
-	$(BIN)/python -m tests.conformance $(LAB) --write --suite NetworkPolicy --at-once 2
+	$(BIN)/python -m tests.conformance $(LAB) --write --suite NetworkPolicy --at-once 3
 
 certification: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write --at-once 1 --minutes 360 --keep dist/certification

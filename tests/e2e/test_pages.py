@@ -23,6 +23,7 @@ pytestmark = pytest.mark.long
 MACHINES = {11: "cp1", 12: "cp2", 13: "cp3", 14: "sp1", 21: "lb1", 22: "lb2", 31: "wk1", 32: "wk2"}
 # These need machines, files, servers or a state that this cluster does not have, or run until they are stopped.
 NEEDS_MORE = re.compile(r"cp4|wk3|=|NAME|example\.org|…|--oidc|--address|--csr-dir|backup open|finalize")
+OF_LABS = ("ansible_ssh", "kubelet_config", "kube_proxy_config")
 CHANGES = re.compile(r"(node|reconfigure|reset|restore|rotate-certs|upgrade rolling) ")
 OF_PAGES = {" ".join(words) for page in PAGES[1:] for words in commands_of(page.read_text(), spans=False)}
 
@@ -82,9 +83,9 @@ def test_from_the_clone_to_a_proven_backup(reader: Reader) -> None:
     of_lab = yaml.load(reader.lab.inventory / "group_vars/all.yml")
     for line in lines_of("Install it"):
         reader.type(line)
-        if line.startswith("cpkit init"):  # in the place of the reader's ~/.ssh
+        if line.startswith("cpkit init"):  # in the place of the reader's ~/.ssh, and for machines that are containers
             with (reader.home / "clone/inventories" / reader.name / "group_vars/all.yml").open("a") as file:
-                yaml.dump({name: value for name, value in of_lab.items() if name.startswith("ansible_ssh")}, file)
+                yaml.dump({name: value for name, value in of_lab.items() if name.startswith(OF_LABS)}, file)
     print(f"From the clone to a proven backup: {time.monotonic() - began:.0f} s")  # noqa: T201 - a measurement
     assert "drilled" in reader.type("cpkit backup list -i prod").lower()
 
