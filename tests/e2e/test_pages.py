@@ -1,5 +1,6 @@
 """Follow the README in a clone, on a terminal, and run the commands of the other pages; each test goes on."""
 
+import json
 import os
 import pty
 import re
@@ -22,7 +23,9 @@ pytestmark = pytest.mark.long
 
 MACHINES = {11: "cp1", 12: "cp2", 13: "cp3", 14: "sp1", 21: "lb1", 22: "lb2", 31: "wk1", 32: "wk2"}
 # These need machines, files, servers or a state that this cluster does not have, or run until they are stopped.
-NEEDS_MORE = re.compile(r"cp4|wk3|=|NAME|example\.org|…|--oidc|--address|--csr-dir|backup open|finalize")
+NEEDS_MORE = re.compile(
+    r"cp4|wk3|=|NAME|example\.org|…|--oidc|--recover-expired|--address|--csr-dir|backup open|finalize"
+)
 OF_LABS = ("ansible_ssh", "kubelet_config", "kube_proxy_config")
 CHANGES = re.compile(r"(node|reconfigure|reset|restore|rotate-certs|upgrade rolling) ")
 OF_PAGES = {" ".join(words) for page in PAGES[1:] for words in commands_of(page.read_text(), spans=False)}
@@ -87,7 +90,9 @@ def test_from_the_clone_to_a_proven_backup(reader: Reader) -> None:
             with (reader.home / "clone/inventories" / reader.name / "group_vars/all.yml").open("a") as file:
                 yaml.dump({name: value for name, value in of_lab.items() if name.startswith(OF_LABS)}, file)
     print(f"From the clone to a proven backup: {time.monotonic() - began:.0f} s")  # noqa: T201 - a measurement
-    assert "drilled" in reader.type("cpkit backup list -i prod").lower()
+    (backup,) = json.loads(reader.type("cpkit backup list -i prod -o json"))["backups"]
+    assert backup["proven"]
+    reader.type("echo 'backup_keep_last: 144' >> inventories/prod/group_vars/all.yml")  # as in docs/backup.md
 
 
 @pytest.mark.parametrize("line", sorted(each for each in OF_PAGES if "-i prod" in each and not NEEDS_MORE.search(each)))
@@ -96,8 +101,8 @@ def test_a_command_of_the_pages_runs_or_shows_its_plan(reader: Reader, line: str
 
 
 def test_what_is_broken_is_mended(reader: Reader) -> None:
-    """The upgrade, which takes longest, is left to the journey."""
-    for line in lines_of("Something is broken"):
+    """Nothing has expired here. The upgrade, which takes longest, is left to the journey."""
+    for line in (each for each in lines_of("Something is broken") if "--recover-expired" not in each):
         if "replace cp3" in line.replace(" -i prod", ""):
             reader.lab.power_off("cp3")
         reader.type(
