@@ -19,6 +19,7 @@ from cpkit.backup.archive import Manifest
 from cpkit.backup.keys import Recipients, make_identity
 from cpkit.backup.store import find_backup, open_store
 from cpkit.pki.authorities import new_authorities
+from cpkit.versions import version_table
 from tests.contract import control_plane
 from tests.contract.backups import take_backup
 from tests.contract.processes import children
@@ -323,7 +324,7 @@ def test_a_drill_that_cannot_succeed_starts_nothing(drills: Drills, tmp_path: Pa
     for change, reason in (
         ({str(drills.key[0]): str(tmp_path / "other.key")}, "does not decrypt"),
         ({str(drills.memory): str(tmp_path)}, "is not in memory"),
-        ({}, "cpkit artifacts fetch --version 1.36."),
+        ({}, f"cpkit artifacts fetch --version {version_table().meant()} --etcd-version"),
     ):
         environment = os.environ | ({} if change else {"XDG_CACHE_HOME": str(tmp_path)})
         argv = [change.get(word, word) for word in command]
