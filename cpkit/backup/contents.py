@@ -3,17 +3,21 @@
 from collections.abc import Mapping
 
 from cpkit.backup.archive import archive_name
+from cpkit.backup.kubeadm import manifest_flags
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.pki.authorities import BACKUP_KEY, CA_KEYS, SERVICE_ACCOUNT_PUBLIC, SHARED_FILES
 from cpkit.snapshot.etcd import API_SERVER
+from cpkit.systemd import read_flags
 
 COMPARED_FILES = (*SHARED_FILES, SERVICE_ACCOUNT_PUBLIC)  # the nodes must hold them as the backup does
-API_SERVERS = tuple(map(archive_name, ("/etc/systemd/system/kube-apiserver.service", API_SERVER)))
+UNIT, MANIFEST = map(archive_name, ("/etc/systemd/system/kube-apiserver.service", API_SERVER))
 
 
-def api_server(files: Mapping[str, bytes]) -> str:
-    """The unit or the manifest of the API server, which has its flags."""
-    return next((files[name].decode() for name in API_SERVERS if name in files), "")
+def api_server_flags(files: Mapping[str, bytes]) -> dict[str, str]:
+    """The flags of the API server, from its unit or else its manifest."""
+    if UNIT in files:
+        return read_flags(files[UNIT].decode())
+    return manifest_flags(files[MANIFEST].decode()) if MANIFEST in files else {}
 
 
 def key_files(backup: VerifiedBackup) -> dict[str, str]:

@@ -1,5 +1,6 @@
 """What a backup holds of a control-plane node that kubeadm has made, also for kubespray."""
 
+import re
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -7,7 +8,7 @@ from ruamel.yaml import YAML
 
 from cpkit.errors import CpkitError
 from cpkit.pki.authorities import ENCRYPTION, ETCD_CA
-from cpkit.snapshot.agent import ENCRYPTS_WITH, ETCD_SETTINGS
+from cpkit.snapshot.agent import ETCD_SETTINGS
 from cpkit.snapshot.etcd import API_SERVER, PKI, moved_files
 from cpkit.ssh import Connection, read_files
 
@@ -18,6 +19,7 @@ SETTINGS = (
     *("-o", "-type", "f", "-size", "-1025k"),
     *("(", "!", "-path", "/var/lib/kubelet/*", "-o", "-name", "*.yaml", "-o", "-name", "*.env", ")", "-print0"),
 )
+_FLAG = re.compile(r"\0--([a-z0-9-]+)(?:=|\0(?!-))([^\0]*)")  # its value may be the next word
 # What an API server does without a configuration, so that a restore does the same.
 UNENCRYPTED = b"""\
 apiVersion: apiserver.config.k8s.io/v1
@@ -46,14 +48,24 @@ def read_settings(connection: Connection, *, timeout: float) -> dict[str, bytes]
     return held | {usual: held[path] for usual, path in moved.items() if path in held}
 
 
+def _read_manifest(manifest: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The spec of the API server's Pod, and its container."""
+    spec = YAML(typ="safe").load(manifest)["spec"]
+    return spec, next(each for each in spec["containers"] if each["name"] == "kube-apiserver")
+
+
+def manifest_flags(manifest: str) -> dict[str, str]:
+    """The API server's flags that have a value; of one that is given several times, the first."""
+    _, server = _read_manifest(manifest)
+    words = "\0".join(map(str, (*server["command"], *server.get("args", ()))))
+    return dict(reversed(_FLAG.findall(words)))
+
+
 def encryption_file(manifest: str) -> str:
     """Where the machine has the configuration by which its API server encrypts; "" if there is none."""
-    spec = YAML(typ="safe").load(manifest)["spec"]
-    server: dict[str, Any] = next(each for each in spec["containers"] if each["name"] == "kube-apiserver")
-    words = "\0".join((*server["command"], *server.get("args", ())))
-    if not (named := ENCRYPTS_WITH.search(words)):
+    if not (named := manifest_flags(manifest).get("encryption-provider-config")):
         return ""
-    path = PurePosixPath(named.group(1))
+    path, (spec, server) = PurePosixPath(named), _read_manifest(manifest)
     volumes = {each["name"]: each["hostPath"]["path"] for each in spec["volumes"] if "hostPath" in each}
     mounts = [each for each in server["volumeMounts"] if path.is_relative_to(each["mountPath"])]
     mount = max(mounts, key=lambda each: len(each["mountPath"]), default={"name": ""})

@@ -27,7 +27,7 @@ from cpkit.backup.archive import (
     count_resources,
     now,
 )
-from cpkit.backup.contents import api_server, key_files, missing_keys
+from cpkit.backup.contents import api_server_flags, key_files, missing_keys
 from cpkit.backup.keys import DecryptWith
 from cpkit.backup.store import Store, StoreError, record_check
 from cpkit.backup.verify import VerifiedBackup, verify_backup
@@ -41,7 +41,6 @@ from cpkit.pki.encryption_config import without_kms
 from cpkit.pki.leaves import kubeconfig
 from cpkit.processes import with_death_signal
 from cpkit.run import Listener, Meter, user_and_host
-from cpkit.systemd import read_flags
 from cpkit.versions import Version
 
 MIB = 1 << 20
@@ -278,9 +277,8 @@ def run_etcd(box: Sandbox, snapshot: Path) -> Iterator[MemberClient]:
         yield client
 
 
-def copied_flags(unit: str) -> dict[str, str]:
-    """Select the flags of a node's API server, from its unit or manifest, that decide how objects are read."""
-    flags = read_flags(unit)
+def copied_flags(flags: Mapping[str, str]) -> dict[str, str]:
+    """Select the flags of a node's API server that decide how objects are read."""
     return {"service-cluster-ip-range": "10.96.0.0/12"} | {name: flags[name] for name in COPIED_FLAGS if name in flags}
 
 
@@ -310,7 +308,7 @@ def run_api_server(box: Sandbox, etcd: MemberClient, files: Mapping[str, bytes])
         "service-account-signing-key-file": f"{path}/sa.key",
         "tls-cert-file": f"{path}/server.crt",
         "tls-private-key-file": f"{path}/server.key",
-    } | copied_flags(api_server(files))
+    } | copied_flags(api_server_flags(files))
     if ENCRYPTION_CONFIG in files:
         (path / "encryption.yaml").write_text(without_kms(files[ENCRYPTION_CONFIG].decode()))
         flags["encryption-provider-config"] = f"{path}/encryption.yaml"

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.backup.archive import archive_name, without_secrets
+from cpkit.backup.contents import api_server_flags
 from cpkit.backup.kubeadm import FIND, SETTINGS, encryption_file
 from cpkit.errors import CpkitError
 from tests.unit.cases import cases
@@ -31,6 +32,21 @@ spec:
   - {{name: one, hostPath: {{path: /srv/one/file.yaml}}}}
   - {{name: memory, emptyDir: {{}}}}
 """
+
+
+@cases(
+    "flags",
+    [
+        "- '--service-account-issuer=https://a'",
+        '- "--service-account-issuer=https://a"  # ours',
+        "# - --service-account-issuer=https://old\n    - --service-account-issuer=https://a",
+        "- --profiling\n    - --service-account-issuer\n    - https://a",
+        "args: [--service-account-issuer=https://a, --service-account-issuer=https://old]",
+    ],
+)
+def test_a_manifest_that_was_edited_by_hand_has_the_flags_that_its_server_gets(flags: str) -> None:
+    files = {archive_name("/etc/kubernetes/manifests/kube-apiserver.yaml"): MANIFEST.format(flags=flags).encode()}
+    assert api_server_flags(files) == {"secure-port": "6443", "service-account-issuer": "https://a"}
 
 
 @cases(

@@ -14,9 +14,9 @@ def test_object_counts_must_match_the_manifest() -> None:
 
 
 def test_only_flags_that_decide_how_objects_are_read_are_copied() -> None:
-    unit = "ExecStart=/a \\\n  --feature-gates=A=true,B=false \\\n  --etcd-servers=https://192.0.2.1:2379\n"
-    assert copied_flags(unit) == {"feature-gates": "A=true,B=false", "service-cluster-ip-range": "10.96.0.0/12"}
-    assert copied_flags("--service-cluster-ip-range=10.1.0.0/16")["service-cluster-ip-range"] == "10.1.0.0/16"
+    flags = {"feature-gates": "A=true,B=false", "etcd-servers": "https://192.0.2.1:2379"}
+    assert copied_flags(flags) == {"feature-gates": "A=true,B=false", "service-cluster-ip-range": "10.96.0.0/12"}
+    assert copied_flags({"service-cluster-ip-range": "10.1.0.0/16"}) == {"service-cluster-ip-range": "10.1.0.0/16"}
 
 
 def test_restored_data_stays_in_memory() -> None:

@@ -1,5 +1,6 @@
 """What blocks a restore before anything is stopped, and how an interrupted one is resumed or rolled back."""
 
+import json
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
@@ -11,7 +12,7 @@ import pytest
 
 from cpkit.ansible import Play
 from cpkit.backup.archive import Manifest, Object, archive_name
-from cpkit.backup.contents import API_SERVERS, COMPARED_FILES
+from cpkit.backup.contents import COMPARED_FILES, MANIFEST
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.change.in_progress import restore_in_progress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
@@ -416,8 +417,9 @@ def test_a_resumed_restore_keeps_its_revision() -> None:
 def test_kubeadms_api_servers_are_compared_as_they_run(issuer: str, refused: bool) -> None:
     """Its inventory has neither the second family of addresses nor, if it was written by hand, the issuer."""
     networks, old = "--service-cluster-ip-range=10.7.0.0/16,fd00::/108", "--service-account-issuer=https://old.example"
-    lines = "".join(f"    - {flag}\n" for flag in (networks, "--service-account-issuer=https://new.example", old))
-    taken = backup(without("units/kube-apiserver.service") | {API_SERVERS[1]: lines.encode()})
+    command = ["kube-apiserver", networks, "--service-account-issuer=https://new.example", old]
+    pod = json.dumps({"spec": {"containers": [{"name": "kube-apiserver", "command": command}]}})
+    taken = backup(without("units/kube-apiserver.service") | {MANIFEST: pod.encode()})
     adopted = replace(cluster(), spec=cluster().spec.model_copy(update={"cluster_layout": "kubeadm"}))
     running = agent.flags(f"kube-apiserver\0{networks}\0--service-account-issuer={issuer}\0{old}".encode())
     snapshot = snapshot_with(lambda raw: host(raw, "cp2").update(flags=running))

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from cpkit.backup.archive import Manifest, NoSuchBackup, archive_name, is_secret
-from cpkit.backup.contents import COMPARED_FILES, api_server, missing_keys
+from cpkit.backup.contents import COMPARED_FILES, api_server_flags, missing_keys
 from cpkit.backup.keys import DecryptWith
 from cpkit.backup.kubeadm import UNENCRYPTED
 from cpkit.backup.store import LATEST, Store, Trust, find_backup, read_catalogue
@@ -18,7 +18,6 @@ from cpkit.inventory.spec import SHARED_API_FLAGS, Cluster
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
 from cpkit.snapshot.model import Snapshot
-from cpkit.systemd import read_flags
 from cpkit.versions import Version
 
 MIB = 1 << 20
@@ -164,7 +163,7 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
     if not manifest.source.quorum:
         text = "the backup was taken without quorum and may lack the last writes"
         yield Finding("restore.quorum", "", "warn", text, "")
-    flags = read_flags(api_server(backup.files))
+    flags = api_server_flags(backup.files)
     for name, value in spec.shared_api_flags.items() if spec.cluster_layout == "cpkit" else ():
         if flags.get(name, value) != value:
             yield _fail("settings", f"the backup's API server had --{name}={flags[name]}, the inventory sets {value}")
@@ -179,7 +178,7 @@ def check_kubeadm_servers(backup: VerifiedBackup, snapshot: Snapshot) -> Iterato
         return
     expected = backup.digests.get(archive_name(ENCRYPTION), "")
     plain = hashlib.sha256(UNENCRYPTED).hexdigest()
-    shared = {flag: value for flag, value in read_flags(api_server(backup.files)).items() if flag in SHARED_API_FLAGS}
+    shared = {flag: value for flag, value in api_server_flags(backup.files).items() if flag in SHARED_API_FLAGS}
     for name, facts in snapshot.control_plane.items():
         for flag in facts.host.other_flags(shared) if facts.host else ():
             text = f"the backup's API server had --{flag}={shared[flag]}, and this one has another"
