@@ -14,6 +14,7 @@ KUBERNETES_BINARIES = (
     *("kubectl", "kubeadm"),
 )
 ETCD_BINARIES = ("etcd", "etcdctl", "etcdutl")
+AUTO = "auto"  # as a version of etcd: the one that comes with Kubernetes
 
 
 @dataclass(frozen=True, order=True)
@@ -84,9 +85,12 @@ class VersionTable:
             raise UsageError(f"Kubernetes {version} is older than the oldest supported patch {row.floor}")
         return row
 
-    def etcd(self, kubernetes: Version) -> Version:
-        """The etcd that comes with a version of Kubernetes."""
-        return max(pair for pair in self.minor(kubernetes).etcds if pair[0] <= kubernetes)[1]
+    def etcd(self, kubernetes: Version, named: str = AUTO) -> Version:
+        """The etcd that a value of cluster_etcd_version means beside a version of Kubernetes."""
+        if named not in {AUTO, ""}:
+            return Version.parse(named)
+        etcds = [etcd for first, etcd in self.minor(kubernetes).etcds if first <= kubernetes]
+        return max(etcds) if named else min(etcds)
 
     def meant(self, text: str = "") -> Version:
         """The version a text means: a minor alone stands for its patch in the table, nothing for the default minor.

@@ -1,8 +1,8 @@
 # The Kubernetes minors cpkit supports, and what goes with each.
 #   kubernetes         the patch used when an inventory names only the minor
 #   floor              the oldest patch accepted
-#   etcds              the etcd used unless the inventory names one, from each patch of Kubernetes on. Add to these, and
-#                      change none: an inventory that cpkit has written must go on to mean the etcd that runs
+#   etcds              what `cluster_etcd_version: auto` means from each patch of Kubernetes on; an inventory without
+#                      the variable means the first. Add to these, and change none, as clusters run them
 #   etcd_floor         the oldest etcd accepted beside it
 #   containerd         the one that cpkit installs
 #   containerd_tested  the oldest that containerd's makers test with this minor; an older one gets a warning

@@ -25,7 +25,7 @@ from pydantic import (
 from cpkit.binaries.images import Image
 from cpkit.errors import CpkitError
 from cpkit.inventory.trust import AUTHENTICATOR, Issuer, authenticator, authenticators, authority, public_key
-from cpkit.versions import Version, version_table
+from cpkit.versions import AUTO, Version, version_table
 
 MAX_PORT = 65535
 # What a new inventory switches on. One that does not name these keeps its cluster as it is.
@@ -236,7 +236,11 @@ class ClusterSpec(BaseModel):
         ),
     ] = ""
     cluster_etcd_version: Annotated[
-        str, Field(description="etcd version; the one that comes with that of Kubernetes if empty.")
+        str,
+        Field(
+            description="etcd version. With auto, the one that comes with the patch of Kubernetes; if empty, the one "
+            "that came with its minor."
+        ),
     ] = ""
     cluster_external_etcd: Annotated[
         dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
@@ -520,7 +524,7 @@ class ClusterSpec(BaseModel):
     @classmethod
     def _parsed_etcd(cls, value: str) -> str:
         with _collected():
-            return str(Version.parse(value)) if value else ""
+            return value if value in {AUTO, ""} else str(Version.parse(value))
 
     @model_validator(mode="after")
     def _etcd_above_its_floor(self) -> "ClusterSpec":
@@ -631,9 +635,7 @@ class ClusterSpec(BaseModel):
     @property
     def etcd(self) -> Version:
         """The etcd version to run."""
-        if self.cluster_etcd_version:
-            return Version.parse(self.cluster_etcd_version)
-        return version_table().etcd(self.kubernetes)
+        return version_table().etcd(self.kubernetes, self.cluster_etcd_version)
 
 
 class ConnectionSpec(BaseModel):

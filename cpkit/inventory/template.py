@@ -15,7 +15,7 @@ from ruamel.yaml import YAML
 from cpkit.errors import UsageError
 from cpkit.inventory.load import load_draft, require_odd_control_plane
 from cpkit.inventory.spec import OF_NEW_CLUSTERS, Cluster, ClusterSpec, ConnectionSpec, hosts_schema, variables_schema
-from cpkit.versions import version_table
+from cpkit.versions import AUTO, version_table
 
 WIDTH = 100
 _TITLES = {
@@ -204,6 +204,7 @@ def _files(name: str, request: InitRequest) -> dict[str, str]:
         "cluster_name": name,
         "cluster_endpoint": request.endpoint,
         "cluster_kubernetes_version": str(version_table().meant(request.kubernetes_version)),
+        "cluster_etcd_version": AUTO,
         **(request.found or OF_NEW_CLUSTERS),
     }
     machines = request.control_plane, request.load_balancers, request.workers

@@ -135,6 +135,7 @@ def all_yml(layout: Layout, directory: str) -> str:
 cluster_name: {layout.name}
 cluster_endpoint: {layout.vip}:6443
 cluster_kubernetes_version: "{version_table().meant(layout.kubernetes_version)}"
+cluster_etcd_version: auto
 cluster_network_policy: true
 cluster_metrics_server: true
 cluster_metrics_relay: true

@@ -31,7 +31,7 @@ cluster__without_kubelet: >-
           or not lock__node.established
              and groups['control_plane'] | map('extract', hostvars) | selectattr('lock__node', 'defined')
                  | map(attribute='lock__node.without_kubelet') is any) }}
-cluster__etcd: "{{ cluster_etcd_version or lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version) }}"
+cluster__etcd: "{{ lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version, etcd=cluster_etcd_version) }}"
 cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
 # A restore needs neither a runtime nor a registry before the data is back; the registry may be part of that data.
 cluster__with_pods: "{{ etcd_restore_lacking is not defined }}"

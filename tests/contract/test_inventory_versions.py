@@ -80,17 +80,19 @@ def test_nothing_is_written_if_the_inventory_would_become_invalid(variables: Pat
 
 
 @pytest.mark.parametrize(
-    ("named", "kubernetes", "etcd"),
+    ("named", "named_etcd", "kubernetes", "etcd"),
     [
-        ("", "1.36.3", "3.6.16"),
-        ("1.35.4", "1.35.4", "3.6.16"),
-        ("1.37.2", "1.37.2", "3.7.3"),
-        ("1.36.8", "1.36.8", "3.6.18"),
+        ("", "", "1.36.3", "3.6.16"),
+        ("1.35.4", "", "1.35.4", "3.6.16"),
+        ("1.36.8", "", "1.36.8", "3.6.16"),
+        ("1.37.3", "", "1.37.3", "3.7.3"),
+        ("1.36.7", "auto", "1.36.7", "3.6.16"),
+        ("1.36.8", "auto", "1.36.8", "3.6.18"),
     ],
 )
 def test_an_inventory_means_the_same_versions_with_every_later_table(
-    variables: Path, named: str, kubernetes: str, etcd: str
+    variables: Path, named: str, named_etcd: str, kubernetes: str, etcd: str
 ) -> None:
-    variables.write_text(f"{BASE}cluster_kubernetes_version: '{named}'\n")
+    variables.write_text(f"{BASE}cluster_kubernetes_version: '{named}'\ncluster_etcd_version: '{named_etcd}'\n")
     spec = load_inventory(variables.parents[1]).spec
     assert (str(spec.kubernetes), str(spec.etcd)) == (kubernetes, etcd)

@@ -33,5 +33,6 @@ def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
 
 def as_it_wrote_it(lab: Lab) -> None:
     """Take out of a lab's inventory what earlier releases did not write."""
-    path, later = lab.inventory / "group_vars" / "all.yml", ("cluster_kubernetes_version", *OF_NEW_CLUSTERS)
+    path = lab.inventory / "group_vars" / "all.yml"
+    later = ("cluster_kubernetes_version", "cluster_etcd_version", *OF_NEW_CLUSTERS)
     path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if not line.startswith(later)))

@@ -13,7 +13,7 @@ from cpkit.inventory.spec import ClusterSpec
 from cpkit.operations.upgrade.passes import has_target, upgrade_passes
 from cpkit.operations.upgrade.plan import UpgradePlan, plan_upgrade
 from cpkit.operations.upgrade.refusals import refuse_changed_settings
-from cpkit.operations.upgrade.target import upgrade_target
+from cpkit.operations.upgrade.target import inventory_versions, upgrade_target
 from cpkit.snapshot.model import Component, Probe, Snapshot, Unit
 from cpkit.versions import Version, version_table
 from tests.unit.cases import cases
@@ -97,6 +97,18 @@ def test_etcd_is_not_downgraded_unless_requested() -> None:
 def test_the_etcd_version_of_the_inventory_is_used() -> None:
     named = SPEC.model_copy(update={"cluster_etcd_version": "3.6.14"})
     assert upgrade_target(named, cluster_at(), to="1.37").etcd == Version(3, 6, 14)
+
+
+@cases(
+    ("named", "etcd", "written"),
+    [("auto", "", None), ("", "", "auto"), ("", "3.6.16", None), ("", "3.6.17", "3.6.17"), ("3.6.14", "", None)],
+)
+def test_an_upgrade_leaves_an_inventory_that_means_its_etcd(named: str, etcd: str, written: str | None) -> None:
+    spec = SPEC.model_copy(update={"cluster_etcd_version": named})
+    chosen = upgrade_target(spec, cluster_at(), to="1.36.8", etcd=etcd)
+    wanted = inventory_versions(spec, chosen)
+    assert wanted.get("cluster_etcd_version") == written
+    assert spec.model_copy(update=wanted).etcd == chosen.etcd
 
 
 @cases("to", ["1.99", "1.99.1", "1.2", "37", "1.37.x", "1.37.2.1", "latest"])

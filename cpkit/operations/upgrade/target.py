@@ -12,7 +12,7 @@ from cpkit.change.components import (
 from cpkit.errors import Refused, UsageError
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.snapshot.model import Snapshot
-from cpkit.versions import Version, version_table
+from cpkit.versions import AUTO, Version, version_table
 
 
 def upgrade_target(
@@ -35,7 +35,7 @@ def upgrade_target(
         return Target(kubernetes, max(running_versions(snapshot, "etcd"), default=spec.etcd))
     emulates = _choose_emulation(snapshot, kubernetes, rollback_safe=rollback_safe)
     running = running_versions(snapshot, "etcd")
-    if named := etcd or spec.cluster_etcd_version:
+    if (named := etcd or spec.cluster_etcd_version) not in {AUTO, ""}:
         chosen = Version.parse(named)
     elif emulates and running:
         chosen = max(running)
@@ -149,5 +149,7 @@ def inventory_versions(spec: ClusterSpec, target: Target) -> dict[str, str]:
     if spec.cluster_emulated_version != target.emulates:
         wanted["cluster_emulated_version"] = target.emulates
     if spec.model_copy(update=wanted).etcd != target.etcd:
-        wanted["cluster_etcd_version"] = str(target.etcd)
+        # A version that is written there holds etcd back in later upgrades, which nobody has asked for.
+        follows = not spec.cluster_etcd_version and version_table().etcd(target.kubernetes) == target.etcd
+        wanted["cluster_etcd_version"] = AUTO if follows else str(target.etcd)
     return wanted

@@ -32,8 +32,9 @@ cluster_kubernetes_version: 1.36.8
 # For example: '1.35'
 # cluster_emulated_version: ''
 
-# etcd version; the one that comes with that of Kubernetes if empty.
-# cluster_etcd_version: ''
+# etcd version. With auto, the one that comes with the patch of Kubernetes; if empty, the one that
+# came with its minor.
+cluster_etcd_version: auto
 
 # Members of an etcd that is not part of an adopted control plane, with the URLs that they advertise
 # to clients. One that is on a node has that node's name.

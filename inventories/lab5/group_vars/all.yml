@@ -2,6 +2,7 @@
 cluster_name: lab5
 cluster_endpoint: 10.203.5.100:6443
 cluster_kubernetes_version: "1.36.8"
+cluster_etcd_version: auto
 cluster_network_policy: true
 cluster_metrics_server: true
 cluster_metrics_relay: true

@@ -8,7 +8,8 @@ short_description: Versions, addresses, paths and the owner of the cluster's loc
 options:
   _terms:
     description:
-      - C(kubernetes_version) is that of an inventory without one, C(etcd_version) the etcd of O(kubernetes).
+      - C(kubernetes_version) is that of an inventory without one, C(etcd_version) what O(etcd) means beside
+        O(kubernetes).
       - C(flannel_version), C(coredns_version), C(metrics_server_version) and C(pause_version) are of what nodes run
         beside Kubernetes.
       - C(runtime_versions) are those of containerd, runc and cni that go with O(kubernetes).
@@ -23,6 +24,9 @@ options:
     required: true
   kubernetes:
     description: A Kubernetes version.
+    type: str
+  etcd:
+    description: The variable C(cluster_etcd_version).
     type: str
   images:
     description: Names of images.
@@ -88,7 +92,8 @@ class LookupModule(LookupBase):
         return str(version_table().unnamed)
 
     def _etcd_version(self) -> str:
-        return str(version_table().etcd(Version.parse(self.get_option("kubernetes"))))
+        kubernetes = Version.parse(self.get_option("kubernetes"))
+        return str(version_table().etcd(kubernetes, self.get_option("etcd") or ""))
 
     def _runtime_versions(self) -> dict[str, str]:
         targets = runtime_targets(Version.parse(self.get_option("kubernetes")))

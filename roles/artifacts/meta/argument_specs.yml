@@ -14,4 +14,6 @@ argument_specs:
         description: Kubernetes version, as 1.36.3.
       cluster_etcd_version:
         type: str
-        description: etcd version; the one that comes with that of Kubernetes if empty.
+        description: >-
+          etcd version. With auto, the one that comes with the patch of Kubernetes; if empty, the one that came with its
+          minor.
