@@ -196,8 +196,8 @@ def _download(compiler: Compiler, module: str) -> tuple[GoVersion, Path | None]:
     """Return the oldest Go that builds a module, and the module's directory; a Go that is too old may not get it."""
     try:
         found = compiler.run("mod", "download", "-json", module)
-    except CpkitError as error:  # it names the version it wants
-        wanted = re.search(r"requires go >= (\S+)", error.message)
+    except CpkitError as error:  # it names the version it wants, in JSON, which escapes the sign
+        wanted = re.search(r"requires go \S+ (\d\S+)", error.message)
         if wanted is None:
             raise
         return parse_version(wanted[1]), None
