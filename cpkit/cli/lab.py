@@ -72,7 +72,7 @@ def up(
         changed = up(name, Sizes(nodes, balancers, workers, spare, kubernetes_version, traits), _progress(view))
     lab = inspect(name)
     if output == "json":
-        print_result(output, "", changed=changed, **_lab_json(lab))
+        print_result(output, "", changed=[each.name for each in changed], **_lab_json(lab))
         return
     _print_lab(lab)
     echo(f"\nUp in {time.monotonic() - began:.1f} s." if changed else f"\nLab {name!r} was already up.")

@@ -162,7 +162,8 @@ def test_a_missing_machine_is_recreated_with_the_same_host_key(lab: UserLab) -> 
 
 
 def test_a_lab_can_grow(lab: UserLab) -> None:
-    cpkit_lab("up", lab.name, "--nodes", "3", "--spare", "1")
+    said = cpkit_lab("up", lab.name, "--nodes", "3", "--spare", "1", "-o", "json")
+    assert sorted(json.loads(said.splitlines()[-1])["changed"]) == ["cp2", "cp3", "sp1"]
     assert lab.ssh("cp3", "hostname") == "cp3"
     assert lab.ssh("sp1", "hostname") == "sp1"
     assert "cp3: {ansible_host" in (inventory_dir(lab.name) / "hosts.yml").read_text()
