@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import pty
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from typer.main import get_command
 
 from cpkit.cli.app import COMMANDS, app
 from cpkit.cli.options import confirm_by_name, confirm_with, run_view
-from cpkit.errors import Refused
+from cpkit.errors import Exit, Refused
 from cpkit.paths import ansible_root
 from tests.contract.cli import invoke
 
@@ -89,6 +90,17 @@ def cpkit(*words: str, folder: Path | None = None, **variables: str) -> "subproc
 def test_a_newcomer_is_helped(words: str, code: int, said: str, folder: Path) -> None:
     done = cpkit(*words.split(), folder=folder, COLUMNS="80")
     assert (done.returncode, said in done.stdout + done.stderr) == (code, True), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("words", ["etcd move-leader cp2 -i example", "etcd alarms --disarm -i example"])
+def test_a_small_change_asks_on_a_terminal_and_nowhere_else(words: str, folder: Path) -> None:
+    keyboard, terminal = pty.openpty()
+    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as screen:
+        keys.write(b"n\n")
+        argv = [Path(sys.executable).with_name("cpkit"), *words.split()]
+        asked = subprocess.run(argv, cwd=folder, stdin=screen, stdout=screen, stderr=subprocess.PIPE, check=False)
+    assert (asked.returncode, b"Continue?" in asked.stderr) == (Exit.REFUSED, True), asked.stderr
+    assert cpkit(*words.split(), folder=folder).returncode == Exit.UNKNOWN
 
 
 @pytest.fixture
