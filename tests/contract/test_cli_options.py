@@ -97,7 +97,7 @@ def test_a_small_change_asks_on_a_terminal_and_nowhere_else(words: str, folder: 
     keyboard, terminal = pty.openpty()
     with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as screen:
         keys.write(b"n\n")
-        argv = [Path(sys.executable).with_name("cpkit"), *words.split()]
+        argv = [str(Path(sys.executable).with_name("cpkit")), *words.split()]
         asked = subprocess.run(argv, cwd=folder, stdin=screen, stdout=screen, stderr=subprocess.PIPE, check=False)
     assert (asked.returncode, b"Continue?" in asked.stderr) == (Exit.REFUSED, True), asked.stderr
     assert cpkit(*words.split(), folder=folder).returncode == Exit.UNKNOWN
