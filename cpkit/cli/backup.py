@@ -671,7 +671,8 @@ def etcd(
     asking = confirm_by_name(view, cluster.name, confirm)
     gone = split_names(lost)
     if abort:
-        back = abort_restore(cluster, view, confirm=asking, lost=gone)
+        with view:
+            back = abort_restore(cluster, view, confirm=asking, lost=gone)
         print_result(output, f"{cluster.name} has the data from before the restore.", **asdict(back))
         return
     location = store_location_of(store, cluster.spec)
@@ -683,10 +684,8 @@ def etcd(
     options = RestoreOptions(
         location, manifest, key, backup != LATEST, again, dry_run, gone, other_machines, split_names(ignore)
     )
-    try:
+    with view:
         done = restore_etcd(cluster, options, view, confirm=asking)
-    finally:
-        view.pause()
     if dry_run:
         print_result(output, "\nDry run: everything was checked, nothing was changed.", **asdict(done))
         return

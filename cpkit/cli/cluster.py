@@ -380,7 +380,8 @@ def plan(
     from cpkit.output.terminal import Terminal
 
     cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm upgrade diff, on a control-plane node")
-    found = preview_changes(cluster, ReconfigureOptions(split_names(only)), run_view()).plan
+    with run_view() as view:
+        found = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
     if output == "json":
         echo(json.dumps(drift_json(found), indent=2))
     else:

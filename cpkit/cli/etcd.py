@@ -68,7 +68,7 @@ def compact(
     cluster = load_cluster(inventory, ask_become_pass)
     view = run_view(output)
     confirm_with(view, yes=yes)(f"This compacts etcd's history {what}.")
-    with etcd_change(cluster, "etcd-compact", view) as change:
+    with view, etcd_change(cluster, "etcd-compact", view) as change:
         with change.step("Compact"):
             done = etcd_maintenance.compact_history(change.members, revision=revision, keep=keep or 0)
         change.run.report(compaction=asdict(done))
@@ -121,7 +121,7 @@ def defrag(
         return
     etcd_maintenance.refuse_obstacles(planned)
     confirm_with(view, yes=yes)(planned.words())
-    with etcd_change(cluster, "etcd-defrag", view) as change:
+    with view, etcd_change(cluster, "etcd-defrag", view) as change:
         with change.step("Defragment"):
             done = etcd_maintenance.defragment_members(change.members, planned, options, view)
         change.run.report(plan=asdict(planned), done=[asdict(each) for each in done])
@@ -147,8 +147,8 @@ def recover_space(
     """
     from cpkit.operations.etcd_maintenance import etcd_change, recover_space
 
-    view = run_view(output)
-    with etcd_change(load_cluster(inventory, ask_become_pass), "etcd-recover-space", view, dry_run=dry_run) as change:
+    cluster = load_cluster(inventory, ask_become_pass)
+    with run_view(output) as view, etcd_change(cluster, "etcd-recover-space", view, dry_run=dry_run) as change:
         confirm = confirm_with(view, yes=yes)
         found = recover_space(change.members, view, change.step, confirm=confirm, dry_run=dry_run)
         change.run.report(**asdict(found), dry_run=dry_run)
@@ -270,9 +270,9 @@ def alarms(
     complete = True
     if disarm:
         confirm_on_terminal("This disarms etcd's alarms, unless their cause persists.", yes=yes)
-        view = run_view(output)
-        with etcd_change(cluster, "etcd-disarm", view) as change, change.step("Disarm the alarms"):
-            raised = etcd_maintenance.disarm_alarms(change.members)
+        with run_view(output) as view, etcd_change(cluster, "etcd-disarm", view) as change:
+            with change.step("Disarm the alarms"):
+                raised = etcd_maintenance.disarm_alarms(change.members)
             change.run.report(disarmed=[asdict(alarm) for alarm in raised])
     else:
         reached = members_over_ssh(cluster)
@@ -303,7 +303,7 @@ def move_leader(
     cluster = load_cluster(inventory, ask_become_pass)
     require_known([to], cluster.members, "a member of etcd")
     confirm_on_terminal(f"This makes {to} the leader of etcd. A write that is on its way may fail.", yes=yes)
-    with etcd_change(cluster, "etcd-move-leader", run_view(output)) as change:
+    with run_view(output) as view, etcd_change(cluster, "etcd-move-leader", view) as change:
         with change.step(f"Move leadership to {to}"):
             moved = etcd_maintenance.move_leader(change.members, to)
         change.run.report(handover=asdict(moved))
