@@ -75,7 +75,7 @@ def _summary(inventory: str, cluster: "Cluster", options: "UpgradeOptions", done
         return format_upgrade_plan(plan) + end
     lines = [] if done.directory else [f"{cluster.name} runs {target}."]
     for each in (*done.earlier, done) if done.directory else ():
-        nodes = len({turn.node for turn in each.turns})
+        nodes = len({*(turn.node for turn in each.turns), *each.plan.kubelets})
         lines += ["", f"{cluster.name}: {each.plan.target} on {nodes} {plural('node', nodes)}, {each.seconds:.1f} s."]
         lines += format_availability(each.availability, each.terms)
         lines += [f"Backup: {each.backup}"] if each.backup else []

@@ -55,5 +55,7 @@ def test_one_command_upgrades_over_all_minors_without_a_failed_request(cluster: 
     assert all(upgrade["raft_terms_passed"] <= 1 for upgrade in upgrades), "one change of etcd's leader"
     assert before <= uids(cluster)
     assert cluster.wait_until_healthy().rc == 0
+    left = run_cpkit("plan", "-i", cluster.lab.name, timeout=TIMEOUT)
+    assert left.returncode == 0, left.stdout + left.stderr
     page = cluster.lab.runs("upgrade")[-1] / "report.html"
     assert page.read_text().startswith("<!doctype html>")
