@@ -57,15 +57,20 @@ def _read_manifest(manifest: str) -> tuple[dict[str, Any], dict[str, Any]]:
 def manifest_flags(manifest: str) -> dict[str, str]:
     """The API server's flags that have a value; of one that is given several times, the first."""
     _, server = _read_manifest(manifest)
+    return _flags_of(server)
+
+
+def _flags_of(server: dict[str, Any]) -> dict[str, str]:
     words = "\0".join(map(str, (*server["command"], *server.get("args", ()))))
     return dict(reversed(_FLAG.findall(words)))
 
 
 def encryption_file(manifest: str) -> str:
     """Where the machine has the configuration by which its API server encrypts; "" if there is none."""
-    if not (named := manifest_flags(manifest).get("encryption-provider-config")):
+    spec, server = _read_manifest(manifest)
+    if not (named := _flags_of(server).get("encryption-provider-config")):
         return ""
-    path, (spec, server) = PurePosixPath(named), _read_manifest(manifest)
+    path = PurePosixPath(named)
     volumes = {each["name"]: each["hostPath"]["path"] for each in spec["volumes"] if "hostPath" in each}
     mounts = [each for each in server["volumeMounts"] if path.is_relative_to(each["mountPath"])]
     mount = max(mounts, key=lambda each: len(each["mountPath"]), default={"name": ""})
