@@ -117,6 +117,11 @@ def test_an_invalid_or_unsupported_version_is_a_usage_error(to: str) -> None:
         upgrade_target(SPEC, cluster_at(), to=to)
 
 
+def test_the_option_for_etcd_takes_nothing_but_a_version() -> None:
+    with pytest.raises(UsageError, match="'auto' is not a version"):
+        upgrade_target(SPEC, cluster_at(), etcd="auto")
+
+
 def test_an_etcd_too_old_for_the_minor_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match=r"etcd 3\.6\.10 is older than 3\.6\.11"):
         upgrade_target(SPEC, cluster_at(), to="1.37", etcd="3.6.10")

@@ -35,8 +35,8 @@ def upgrade_target(
         return Target(kubernetes, max(running_versions(snapshot, "etcd"), default=spec.etcd))
     emulates = _choose_emulation(snapshot, kubernetes, rollback_safe=rollback_safe)
     running = running_versions(snapshot, "etcd")
-    if (named := etcd or spec.cluster_etcd_version) not in {AUTO, ""}:
-        chosen = Version.parse(named)
+    if etcd or spec.cluster_etcd_version not in {AUTO, ""}:
+        chosen = Version.parse(etcd or spec.cluster_etcd_version)
     elif emulates and running:
         chosen = max(running)
     else:
