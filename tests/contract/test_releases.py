@@ -13,7 +13,7 @@ from cpkit import earlier
 from cpkit.errors import UsageError
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("79ed106", "908d81f")  # the later ones last
+RELEASES = ("79ed106", "908d81f", "e36e0c4")  # the later ones last
 Release = dict[str, Any]
 
 
@@ -66,8 +66,9 @@ def test_every_variable_is_known(today: Release, release: str) -> None:
     assert not any({*earlier.VARIABLES} & {*each.split()} for each in later(release, "variables"))
 
 
-def test_json_metrics_playbooks_and_exit_codes_of_the_latest_release_are_there(today: Release) -> None:
-    release = recorded(RELEASES[-1])
+@pytest.mark.parametrize("name", RELEASES[1:])  # only commands and variables are recorded for the first
+def test_json_metrics_playbooks_and_exit_codes_are_still_there(today: Release, name: str) -> None:
+    release = recorded(name)
     for command, keys in release["json_keys"].items():
         assert {*keys.split()} <= {*today["json_keys"][command].split()}, command
     for part in ("metrics", "playbooks"):
