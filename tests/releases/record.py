@@ -48,14 +48,21 @@ def variables() -> str:
 def json_keys() -> dict[str, str]:
     """The keys that commands print without a cluster, two levels deep."""
     from cpkit.backup.store import open_store, write_manifest
+    from cpkit.binaries.cache import ETCD, Cache, Origin, Target
     from cpkit.health.checks import judge
     from cpkit.output.health import health_json
     from cpkit.run import open_run
+    from cpkit.versions import Version
     from tests.unit.health_snapshots import captured
     from tests.unit.manifests import make_manifest
 
     with tempfile.TemporaryDirectory() as folder:
-        os.environ["XDG_STATE_HOME"] = folder
+        os.environ["XDG_STATE_HOME"] = os.environ["XDG_CACHE_HOME"] = folder
+        staging = Path(folder, "staging")  # an empty cache would list no keys
+        staging.mkdir()
+        for name in ETCD.binaries:
+            (staging / name).touch()
+        Cache.default().admit(Target(ETCD, Version(3, 6, 16), "amd64"), staging, Origin("mirror", folder))
         with open_run("prod", "upgrade") as recorded, recorded.step("Upgrade etcd on cp1"):
             pass
         manifest = make_manifest()
