@@ -6,36 +6,50 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.lab import Lab, LabFactory, run_cpkit
+from cpkit.inventory.spec import OF_NEW_CLUSTERS
+from tests.e2e.lab import Lab, LabFactory, run_cpkit, set_variables
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _ctrl_c() -> None:
-    """Have cpkit notice Ctrl-C also when a shell runs the tests in the background, where it is ignored."""
+    """Restore the SIGINT handler: a shell ignores the signal in background jobs, and cpkit would inherit that."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="module")
 def make_lab() -> Iterator[LabFactory]:
-    """Create labs on demand, and delete them after each module.
+    """Create labs on demand, one at a time: a new lab deletes the previous one, and the module's end deletes the last.
 
-    The kernel's default limit of inotify instances allows about two labs at a time.
+    `addons=False` disables NetworkPolicies, metrics-server and the metrics relay.
     """
     names: list[str] = []
 
+    def delete() -> None:
+        while names:
+            run_cpkit("lab", "down", names.pop())
+
     def make(
-        *, nodes: int = 3, balancers: int = 2, workers: int = 0, spare: int = 0, version: str = "", like: str = ""
+        *,
+        nodes: int = 3,
+        balancers: int = 2,
+        workers: int = 0,
+        spare: int = 0,
+        version: str = "",
+        like: str = "",
+        addons: bool = True,
     ) -> Lab:
-        name = f"e{secrets.token_hex(3)}"
-        names.append(name)
+        delete()
+        lab = Lab(f"e{secrets.token_hex(3)}")
+        names.append(lab.name)
         wanted = {"nodes": nodes, "balancers": balancers, "workers": workers, "spare": spare}
         sizes = [word for name, count in wanted.items() for word in (f"--{name}", str(count))]
         others = {"kubernetes-version": version, "like": like}
         sizes += [word for option, value in others.items() if value for word in (f"--{option}", value)]
-        done = run_cpkit("lab", "up", name, *sizes)
+        done = run_cpkit("lab", "up", lab.name, *sizes)
         assert done.returncode == 0, done.stderr
-        return Lab(name)
+        if not addons:
+            set_variables(lab, **dict.fromkeys(OF_NEW_CLUSTERS, False))
+        return lab
 
     yield make
-    for name in names:
-        run_cpkit("lab", "down", name)
+    delete()

@@ -1,5 +1,6 @@
 """Labs of real containers, and the cpkit command."""
 
+import json
 import subprocess
 import sys
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from typing import Any
 
 from ruamel.yaml import YAML
 
+from cpkit.errors import Exit
 from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import inventory_dir, known_layout
 from cpkit.paths import state_dir
@@ -22,6 +24,24 @@ def run_cpkit(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[
 
 TIMEOUT = 3600.0  # seconds; far more than any change takes on a slow machine
 BEGIN = "output:"  # what a login prints is before it
+
+
+def cpkit(*words: str, code: int = Exit.OK) -> subprocess.CompletedProcess[str]:
+    """Run the cpkit command and check its exit code."""
+    done = run_cpkit(*words, timeout=TIMEOUT)
+    assert done.returncode == code, f"cpkit {' '.join(words)} exited with {done.returncode}\n{done.stdout}{done.stderr}"
+    if code != Exit.OK:  # a crash also exits with 1
+        assert "Traceback (most recent call last)" not in done.stderr, done.stderr
+    return done
+
+
+def cpkit_json(*words: str, code: int = Exit.OK) -> Any:
+    """Run a command with `-o json` and return its document, or the last line if it prints JSON lines."""
+    output = cpkit(*words, "-o", "json", code=code).stdout
+    try:
+        return json.loads(output)
+    except ValueError:
+        return json.loads(output.splitlines()[-1])
 
 
 @dataclass(frozen=True)
@@ -42,6 +62,18 @@ class Lab:
     def runs(self, operation: str) -> list[Path]:
         """Return the run directories of an operation, oldest first."""
         return sorted((self.cluster_state / "runs").glob(f"*Z-{operation}"))
+
+    def report(self, operation: str) -> Any:
+        """Return report.json of the latest run of an operation."""
+        return json.loads((self.runs(operation)[-1] / "report.json").read_text())
+
+    def cpkit(self, *words: str, code: int = Exit.OK) -> subprocess.CompletedProcess[str]:
+        """Run a command against this lab's inventory and check its exit code."""
+        return cpkit(*words, "-i", self.name, code=code)
+
+    def json(self, *words: str, code: int = Exit.OK) -> Any:
+        """Run a command against this lab's inventory and return its JSON result."""
+        return cpkit_json(*words, "-i", self.name, code=code)
 
     def node_command(self, verb: str, node: str) -> None:
         """Run `cpkit lab VERB` for a node, such as stop, start or pause."""
@@ -72,6 +104,14 @@ def set_variables(lab: Lab, **variables: Any) -> None:
     content = yaml.load(path)
     content.update(variables)
     yaml.dump(content, path)
+
+
+def configure_backups(lab: Lab, directory: Path) -> Path:
+    """Add a backup location and a recipient to a lab's inventory, and return the key that decrypts the backups."""
+    key = directory / "backup.key"
+    recipient = cpkit("backup", "key", str(key)).stdout.strip()
+    set_variables(lab, backup_store=str(directory / "store"), backup_recipients=[recipient])
+    return key
 
 
 LabFactory = Callable[..., Lab]

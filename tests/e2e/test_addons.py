@@ -24,7 +24,7 @@ from tests.e2e.issuer import Issuer, signed, start_issuer
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 from tests.e2e.workloads import CLOSED, start_workloads, undisturbed
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=26)
 
 MONITORING = Path(__file__).parents[2] / "docs" / "monitoring"
 

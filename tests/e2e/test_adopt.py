@@ -16,7 +16,7 @@ from cpkit.waiting import wait_for
 from tests.e2e.kubeadm import STATE, drilled_backup, kubeadm_cluster, problems
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=5)
 
 API_PORT = 7443
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"

@@ -20,7 +20,7 @@ from cpkit.snapshot.etcd import open_member
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=7)
 
 PADDING = 200  # values of 1 MB, so that a backup takes long enough to be interrupted
 STREAMING = 20_000_000  # bytes in the store that show that the snapshot is streaming

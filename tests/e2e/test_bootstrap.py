@@ -23,7 +23,7 @@ from cpkit.paths import state_dir
 from tests.e2e.cluster import HEALTHY, Cluster, bootstrap, wait_until
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=11)
 
 PLAINTEXT = f"plaintext-{secrets.token_hex(8)}"
 ETCD = "/etc/kubernetes/pki/etcd"

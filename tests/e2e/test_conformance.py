@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cluster import bootstrap
 from tests.e2e.lab import LabFactory
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=11)
 
 FOCUS = r"\[sig-network\] (DNS|HostPort|Networking|Services) .*\[Conformance\]"
 

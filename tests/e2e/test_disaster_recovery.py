@@ -19,7 +19,7 @@ from cpkit.kube import tls_context
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=16)
 NAMESPACE = "kept"
 
 

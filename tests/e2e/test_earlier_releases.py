@@ -17,7 +17,7 @@ from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 from tests.e2e.workloads import start_workloads, undisturbed
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=57)
 
 NEWEST = [*version_table().minors.values()][-1].kubernetes
 

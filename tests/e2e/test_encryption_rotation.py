@@ -30,7 +30,7 @@ from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 from tests.e2e.many_secrets import NAMESPACE, changed_secrets, count_by_key, create
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=13)
 
 COUNT = 5000
 FIRST_SECRET = f"/registry/secrets/{NAMESPACE}/s00000".encode()

@@ -16,7 +16,7 @@ from tests.e2e.etcd_service import etcd_keys, start_etcd
 from tests.e2e.kubeadm import KUBECTL, drilled_backup, kubeadm_cluster, problems, succeed
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=9)
 
 MEMBERS = {"etcd1": "sp1", "etcd2": "sp2", "etcd3": "sp3"}
 # Where kubeadm's manual has them put.

@@ -19,7 +19,7 @@ from tests.e2e.cluster import NOT_HEALTHY, UNKNOWN, Cluster, Traffic, bootstrap,
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load, send_request
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=22)
 
 MAX_GAP = 4.0  # seconds in which no client got an answer through the endpoint
 # Failed requests, of one every 0.1 s on a new connection. A client of a silent server waits for a timeout: up to 3 s

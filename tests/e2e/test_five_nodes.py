@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.cluster import HEALTHY, NOT_HEALTHY, Cluster, bootstrap
 from tests.e2e.lab import LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=5)
 
 
 @pytest.fixture(scope="module")

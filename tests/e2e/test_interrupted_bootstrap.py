@@ -30,7 +30,7 @@ from tests.e2e.cluster import Cluster as RunningCluster
 from tests.e2e.cluster import bootstrap
 from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=26)
 
 SEED = int(os.environ.get("CPKIT_SEED", time.time_ns() % 100_000))
 CA = "/etc/kubernetes/pki/ca.crt"

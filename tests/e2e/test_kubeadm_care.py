@@ -26,7 +26,7 @@ from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster, offer_packages, problems
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 from tests.e2e.load import load
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=35)
 
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 LEFTOVERS = "ls -d /var/lib/cpkit/previous /run/cpkit/lock.json 2>/dev/null || true"

@@ -15,7 +15,7 @@ from cpkit.waiting import wait_for
 from tests.e2e.kubeadm import KUBECTL, problems
 from tests.e2e.lab import TIMEOUT, Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=9)
 
 MANIFESTS = "/etc/kubernetes/manifests"
 KEYS = """\

@@ -18,7 +18,7 @@ from tests.e2e.etcd_service import PORTS, SSL, etcd_keys, start_etcd
 from tests.e2e.kubeadm import KUBECTL, STATE, drilled_backup, kubeadm_cluster, problems, succeed
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=5)
 
 Adopted = dict[str, Any]
 

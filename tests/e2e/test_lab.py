@@ -16,7 +16,7 @@ from cpkit.lab.engine import find_engine
 from cpkit.lab.layout import inventory_dir, known_layout, lab_dir
 from tests.e2e.lab import Lab, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=3)
 
 
 def cpkit_lab(*words: str) -> str:

@@ -11,7 +11,7 @@ from cpkit.inventory.load import load_inventory
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=18)
 ASIDE = "/root/put-back"
 
 

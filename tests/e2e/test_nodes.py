@@ -21,7 +21,7 @@ from tests.e2e.cluster import HEALTHY, Cluster, Writer, bootstrap, traffic, uids
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 from tests.e2e.load import load
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=24)
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.test_rotate_certs import read_authorities, serials, write_files
 from tests.e2e.workloads import start_workloads, undisturbed
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=29)
 
 SHARED = "/var/cache/cpkit/artifacts/lab"  # on the nodes: a directory of this machine's cache
 MIRROR = f"systemd-run --unit=mirror python3 -m http.server --directory {SHARED}/mirror 8000"

@@ -8,7 +8,7 @@ from cpkit.errors import Exit
 from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster
 from tests.e2e.lab import LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=3)
 
 STOPS_OR_MOVES = re.compile(r"\b(kill|mv|rm|systemctl|reset|delete|del)\b")
 STATE = (

@@ -19,7 +19,7 @@ from cpkit.lab.layout import known_layout
 from tests.contract.test_docs import PAGES, ROOT, blocks_of, commands_of
 from tests.e2e.lab import TIMEOUT, Lab, LabFactory
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=16)
 
 MACHINES = {11: "cp1", 12: "cp2", 13: "cp3", 14: "sp1", 21: "lb1", 22: "lb2", 31: "wk1", 32: "wk2"}
 # These need machines, files, servers or a state that this cluster does not have, or run until they are stopped.

@@ -15,7 +15,7 @@ import pytest
 from cpkit.health.preflight import CHECKS
 from tests.e2e.lab import Lab, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=5)
 
 VIP = "$VIP"
 SERVE = "systemd-run --quiet --unit=squatter python3 -m http.server"

@@ -17,7 +17,7 @@ from tests.e2e.cluster import HEALTHY, Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=44)
 SAN = "api.reconfigured.example.org"
 CHANGED = f"""
 kube_apiserver_extra_args: {{max-requests-inflight: "500"}}

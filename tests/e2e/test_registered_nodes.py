@@ -13,7 +13,7 @@ from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=7)
 
 LABEL = "node-role.kubernetes.io/control-plane"
 EVERYWHERE = """

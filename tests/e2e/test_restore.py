@@ -23,7 +23,7 @@ from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.many_objects import copy_object
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=22)
 
 OBJECTS = 20_000
 NAMESPACE = "restored"  # the namespace that is backed up, deleted and restored

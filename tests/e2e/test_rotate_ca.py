@@ -26,7 +26,7 @@ from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=35)
 
 PKI = "/etc/kubernetes/pki"
 UNITS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")

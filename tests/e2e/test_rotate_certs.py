@@ -28,7 +28,7 @@ from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=18)
 
 PKI = "/etc/kubernetes/pki"
 PREVIOUS = "/var/lib/cpkit/previous"

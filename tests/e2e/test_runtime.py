@@ -13,7 +13,7 @@ from tests.e2e.cluster import Cluster, bootstrap, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 from tests.e2e.registry import CTR, PASSWORD, USER, Registry, start_registry
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=13)
 
 TABLE = version_table()
 OWN = f"containerd://{TABLE.minors[TABLE.default].containerd}"

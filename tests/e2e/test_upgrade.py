@@ -23,7 +23,7 @@ from cpkit.versions import Version, version_table
 from tests.e2e.cluster import HEALTHY, Cluster, Writer, bootstrap, traffic, uids, wait_until
 from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=55)
 
 NEWEST = list(version_table().minors.values())[-1]
 FROM = version_table().meant()

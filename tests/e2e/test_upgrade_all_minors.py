@@ -13,7 +13,7 @@ from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.load import load
 from tests.e2e.test_upgrade import all_at, versions
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=18)
 
 MINORS = list(version_table().minors.values())
 EACH, PACE = 1, 0.045  # clients of each kind, and seconds between two requests of one: at most 66 a second

@@ -16,7 +16,7 @@ import pytest
 
 import cpkit
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=5)
 
 CHECKOUT = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
 from tests.e2e.test_rotate_certs import read_authorities, serials, sign
 from tests.e2e.workloads import start_workloads, undisturbed
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long(minutes=46)
 
 SETTINGS = 'kube_apiserver_extra_args: {max-requests-inflight: "500"}\n'
 

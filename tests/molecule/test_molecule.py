@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long(minutes=9)
+
 HERE = Path(__file__).parent
 SCENARIOS = sorted(path.parent.name for path in HERE.glob("*/molecule.yml"))
 TIMEOUT = 600.0  # seconds; a scenario takes one minute at most on an idle machine
