@@ -14,36 +14,47 @@ from cpkit import __version__, earlier
 from cpkit.cli.options import echo
 from cpkit.errors import CpkitError, Exit, without_secrets
 
-# Each command: the module beside this one that holds it, as `<command>_app`, and its line of help.
-COMMANDS = {
-    "init": ("cluster", "Write a commented inventory."),
-    "adopt": ("cluster", "Find a running cluster of kubeadm's or kubespray's, and write its inventory."),
-    "schema": ("cluster", "Print the JSON Schema of an inventory's variables."),
-    "inventory": ("inventory", "Show what cpkit makes of an inventory."),
-    "preflight": ("cluster", "Check machines before a bootstrap."),
-    "bootstrap": ("cluster", "Bring up a highly available cluster."),
-    "kubeconfig": ("cluster", "Write the administrator's kubeconfig on this machine."),
-    "health": ("health", "Show whether a cluster is healthy, and why not."),
-    "certs": ("certs", "List every certificate and key, and whether it is in use."),
-    "rotate-certs": ("certs", "Renew certificates without a failed request."),
-    "encryption": ("certs", "Show and rotate the key that encrypts Secrets in etcd."),
-    "plan": ("cluster", "Compare every node with the inventory; exit code 5 if one differs."),
-    "reconfigure": ("cluster", "Apply changed settings to a running cluster, one node at a time."),
-    "upgrade": ("upgrade", "Upgrade a running cluster, one node at a time."),
-    "node": ("nodes", "Add, remove and replace nodes of a running cluster."),
-    "reset": ("cluster", "Take a cluster down; its data is moved aside, not deleted."),
-    "gate": ("health", "Check whether a node can be taken down now; used by the playbooks."),
-    "backup": ("backup", "Take, list, verify and prune backups of a cluster."),
-    "restore": ("backup", "Restore a cluster from a backup."),
-    "etcd": ("etcd", "Inspect and maintain etcd."),
-    "operator": ("operator", "Run cpkit inside the cluster, as its custom resources ask."),
-    "runs": ("runs", "Show what earlier runs did and how they ended."),
-    "unlock": ("runs", "Release the lock of a dead run."),
-    "artifacts": ("artifacts", "Fetch, verify and export the binaries and images of nodes."),
-    "lab": ("lab", "Labs of containers that behave like machines."),
-    "completion": ("about", "Print what makes Tab work in bash, zsh or fish."),
-    "version": ("about", "Print cpkit's version, and those that it installs."),
+# Commands by task. Each has the module in this package that defines `<command>_app`, and its line in `cpkit --help`.
+COMMAND_GROUPS = {
+    "Set up a cluster": {
+        "init": ("cluster", "Generate an inventory for a new cluster."),
+        "preflight": ("cluster", "Check that hosts meet the requirements."),
+        "bootstrap": ("cluster", "Create a highly available cluster."),
+        "adopt": ("cluster", "Generate an inventory for a kubeadm or Kubespray cluster."),
+        "kubeconfig": ("cluster", "Write an admin or OIDC kubeconfig."),
+    },
+    "Inspect and troubleshoot": {
+        "health": ("health", "Check cluster health and suggest fixes."),
+        "certs": ("certs", "List certificates and keys with their expiration dates."),
+        "plan": ("cluster", "Show drift between the inventory and the nodes."),
+        "gate": ("health", "Check whether a node is safe to take down."),
+        "runs": ("runs", "Show the history and results of previous runs."),
+    },
+    "Maintain a cluster": {
+        "upgrade": ("upgrade", "Upgrade Kubernetes and etcd, one node at a time."),
+        "reconfigure": ("cluster", "Apply inventory changes, one node at a time."),
+        "node": ("nodes", "Add, remove, or replace nodes."),
+        "rotate-certs": ("certs", "Renew certificates or rotate CAs."),
+        "encryption": ("certs", "Inspect or rotate the encryption key for Secrets."),
+        "etcd": ("etcd", "Inspect, maintain, and recover etcd."),
+        "operator": ("operator", "Manage the in-cluster cpkit operator."),
+        "unlock": ("runs", "Release a stale cluster lock."),
+        "reset": ("cluster", "Tear down a cluster, keeping its data on the hosts."),
+    },
+    "Back up and restore": {
+        "backup": ("backup", "Create, list, verify, and prune backups."),
+        "restore": ("backup", "Restore a cluster from a backup."),
+    },
+    "Local tools": {
+        "inventory": ("inventory", "Validate an inventory and show its resolved values."),
+        "schema": ("cluster", "Print the JSON Schema for inventory variables."),
+        "artifacts": ("artifacts", "Download, verify, and bundle binaries and images."),
+        "lab": ("lab", "Manage container-based test environments."),
+        "completion": ("about", "Generate a shell completion script."),
+        "version": ("about", "Print the cpkit version and the versions it installs."),
+    },
 }
+COMMANDS = {name: command for group in COMMAND_GROUPS.values() for name, command in group.items()}
 
 
 class LazyGroup(TyperGroup):
@@ -56,6 +67,13 @@ class LazyGroup(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
         """A command's name and help, which is enough to list it."""
         return TyperCommand(cmd_name, short_help=COMMANDS[cmd_name][1]) if cmd_name in COMMANDS else None
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
+        """List the commands under one heading per task, aligned across headings."""
+        width = max(map(len, COMMANDS))
+        for title, group in COMMAND_GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in group.items()])
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """The command that is called or completed, imported now."""

@@ -82,6 +82,7 @@ class Check:
     gates: frozenset[Stage]
     own: bool  # whether it is about what only clusters have that cpkit has installed
     run: Callable[[Snapshot, Container[str]], Iterator[Finding]]
+    description: str  # the rule's docstring, for the reference page
 
 
 CHECKS: dict[str, Check] = {}  # filled by the decorators below while the rules are imported
@@ -95,7 +96,7 @@ def check(name: str, *, gate: Iterable[Stage] = (), own: bool = False) -> Callab
             for said in rule(snapshot):
                 yield said.finding(name)
 
-        CHECKS[name] = Check(name, "cluster", frozenset(gate), own, run)
+        CHECKS[name] = Check(name, "cluster", frozenset(gate), own, run, rule.__doc__ or "")
         return rule
 
     return register
@@ -117,7 +118,7 @@ def node_check(
                 for said in rule(NodeSeen(node, node.host, snapshot)):
                     yield said.finding(name, node.name)
 
-        CHECKS[name] = Check(name, scope, frozenset(gate), own, run)
+        CHECKS[name] = Check(name, scope, frozenset(gate), own, run, rule.__doc__ or "")
         return rule
 
     return register
@@ -138,7 +139,7 @@ def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRu
                 for said in rule(MemberSeen(member, status, snapshot)):
                     yield said.finding(name, member)
 
-        CHECKS[name] = Check(name, "control_plane", frozenset(gate), False, run)
+        CHECKS[name] = Check(name, "control_plane", frozenset(gate), False, run, rule.__doc__ or "")
         return rule
 
     return register

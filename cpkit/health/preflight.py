@@ -99,6 +99,7 @@ def _supported(facts: MachineFacts, role: str) -> tuple[Level, str]:
 
 
 def os_supported(snapshot: PreflightSnapshot) -> Verdicts:
+    """The distribution, its version, and the CPU architecture are supported."""
     for state, facts in readable(snapshot):
         level, text = _supported(facts, state.node.role)
         hint = "Use Debian 12 or Ubuntu 22.04 or newer, on amd64 or arm64." if level != "ok" else ""
@@ -106,6 +107,7 @@ def os_supported(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def os_systemd(snapshot: PreflightSnapshot) -> Verdicts:
+    """The host runs systemd. Versions older than 249 get a warning."""
     for state, facts in readable(snapshot):
         if not facts.systemd:
             yield fail("systemd does not run here", "cpkit's services are systemd units.", node=state.name)
@@ -117,6 +119,7 @@ def os_systemd(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def memory(snapshot: PreflightSnapshot) -> Verdicts:
+    """Each control-plane node has 2 GB of memory."""
     for state, facts in readable(snapshot, "control_plane"):
         level: Level = "ok"
         if facts.memory < ENOUGH_MEMORY:
@@ -126,6 +129,7 @@ def memory(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def cpu(snapshot: PreflightSnapshot) -> Verdicts:
+    """Each control-plane node has at least two CPUs."""
     for state, facts in readable(snapshot, "control_plane"):
         if facts.cpus < 2:
             hint = "Give it two: with one, etcd misses heartbeats while kube-apiserver works."
@@ -163,14 +167,17 @@ def _disks(snapshot: PreflightSnapshot, *kinds: str) -> Verdicts:
 
 
 def disk_etcd(snapshot: PreflightSnapshot) -> Verdicts:
+    """The file system for etcd's data is writable and has enough free space and inodes."""
     return _disks(snapshot, "etcd")
 
 
 def disk_binaries(snapshot: PreflightSnapshot) -> Verdicts:
+    """The file systems for binaries, state, and packages have enough free space, and binaries can be executed."""
     return _disks(snapshot, "binaries", "state", "packages")
 
 
 def clock_skew(snapshot: PreflightSnapshot) -> Verdicts:
+    """The clocks of all hosts agree."""
     if clocks := {state.name: state.clock for state in snapshot.nodes if state.clock}:
         yield from compare_clocks(clocks)
 
@@ -289,6 +296,7 @@ def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def etcd_fsync(snapshot: PreflightSnapshot) -> Verdicts:
+    """The 99th percentile of fsync latency on etcd's disk is at most 10 ms."""
     for state in snapshot.nodes:
         found = state.measured.fsync if state.measured else None
         if not found:
@@ -431,6 +439,7 @@ WHY = {
 
 
 def names_unique(snapshot: PreflightSnapshot) -> Verdicts:
+    """Each host has a unique hostname and machine ID."""
     alike: dict[tuple[str, str], list[str]] = defaultdict(list)
     for state, facts in readable(snapshot):
         alike["hostname", facts.hostname.lower()].append(state.name)
@@ -451,6 +460,7 @@ def names_unique(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def addresses_unique(snapshot: PreflightSnapshot) -> Verdicts:
+    """Each node's address is assigned to that host and to no other."""
     everyone = list(readable(snapshot))
     for state, facts in everyone:
         address = state.node.address

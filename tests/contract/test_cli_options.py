@@ -4,6 +4,7 @@ import io
 import json
 import os
 import pty
+import re
 import shutil
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import pytest
 from typer import Context
 from typer.main import get_command
 
-from cpkit.cli.app import COMMANDS, app
+from cpkit.cli.app import COMMAND_GROUPS, COMMANDS, app
 from cpkit.cli.options import confirm_by_name, confirm_with, run_view
 from cpkit.errors import Exit, Refused
 from cpkit.paths import ansible_root
@@ -24,6 +25,12 @@ from tests.contract.cli import invoke
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_that_is_listed_exists(name: str) -> None:
     assert f"cpkit {name}" in invoke(app, name, "--help").stdout
+
+
+def test_help_lists_each_command_once_under_its_task() -> None:
+    sections = (text.partition(":\n") for text in invoke(app, "--help").stdout.split("\n\n"))
+    listed = {title: re.findall(r"^  ([a-z-]+) ", body, re.MULTILINE) for title, _, body in sections}
+    assert [name for title in COMMAND_GROUPS for name in listed[title]] == [*COMMANDS]
 
 
 def commands_in(command: Any, name: str = "cpkit") -> dict[str, Any]:
