@@ -11,7 +11,7 @@ import re
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import MAXYEAR, MINYEAR, UTC, datetime
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
@@ -81,8 +81,16 @@ def parse_name(text: str) -> Name | None:
         return None
 
 
+def _comparable(time: datetime) -> datetime:
+    """Reject a time that cannot be compared with others or converted to UTC."""
+    if time.tzinfo is None or not MINYEAR < time.year < MAXYEAR:
+        raise ValueError("it has no time zone or is out of range")
+    return time
+
+
 # Anybody may have written a manifest who can write to the store, so what it names is checked as in an inventory.
 Text = Annotated[str, AfterValidator(lambda text: "".join(each if each.isprintable() else " " for each in text))]
+Time = Annotated[datetime, AfterValidator(_comparable)]
 Address = Annotated[str, AfterValidator(lambda text: str(IPv4Address(text)))]
 EndpointText = Annotated[str, AfterValidator(lambda text: text and parse_endpoint(text) and text)]
 
@@ -134,7 +142,7 @@ class DrillResult:
 
 @dataclass(frozen=True)
 class Verification:
-    at: datetime
+    at: Time
     by: Text
     drill: DrillResult | None = None
 
@@ -154,7 +162,7 @@ class Manifest:
     name: str
     cluster: ClusterName
     cluster_id: Text
-    created: datetime
+    created: Time
     cpkit: Text
     kubernetes: Text
     etcd: Text

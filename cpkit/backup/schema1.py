@@ -26,6 +26,7 @@ from cpkit.backup.archive import (
     Object,
     Source,
     Text,
+    Time,
     Verification,
     read_json,
     unpack,
@@ -45,7 +46,7 @@ ALL = "(all)"  # stands for every resource, until the archive is read
 
 @dataclass(frozen=True)
 class _Proof:
-    at: datetime
+    at: Time
     by: Text
     receipt: DrillResult | None = None
 
@@ -60,7 +61,7 @@ class _Sidecar:
     encryption: Literal["recipients", "passphrase", "none"]
     cluster: ClusterName
     cluster_id: Text
-    created: datetime
+    created: Time
     kubernetes: Text
     etcd: Text
     storage_version: Text
@@ -100,7 +101,7 @@ def manifest_from_json(data: bytes, name: str) -> Manifest:
     """Read the manifest of a backup of any schema; of schema 1, what only the archive tells comes with reading that."""
     try:
         earlier = json.loads(data)["schema"] == 1
-    except (ValueError, LookupError, TypeError):
+    except (ValueError, LookupError, TypeError, RecursionError):
         earlier = False
     if not earlier:
         return archive.manifest_from_json(data, name)

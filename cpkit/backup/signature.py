@@ -39,7 +39,7 @@ def signer_of(manifest: bytes, signature: bytes) -> str:
         if isinstance(key, Ed25519PublicKey):
             key.verify(b64decode(told["signature"]), _statement(manifest))
             return key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
-    except (ValueError, KeyError, TypeError, AttributeError, InvalidSignature, UnsupportedAlgorithm):
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, InvalidSignature, UnsupportedAlgorithm):
         pass
     return ""
 

@@ -30,7 +30,7 @@ from cpkit.backup.archive import (
 )
 from cpkit.backup.schema1 import format_streams, manifest_from_json, streams
 from cpkit.backup.signature import public_half, sign, signer_of
-from cpkit.errors import UsageError
+from cpkit.errors import Refused, UsageError
 from cpkit.inventory.spec import Node, SshTarget, store_location
 from cpkit.ssh import connect
 
@@ -347,11 +347,16 @@ def _read(store: Store, name: str, existing: Collection[str]) -> Manifest:
     """Read a manifest, and the checks since then."""
     written = store.read(name + MANIFEST, LARGEST_MANIFEST)
     manifest = manifest_from_json(written, name)
-    if name + SIGNATURE in existing:
-        manifest = replace(manifest, signer=signer_of(written, store.read(name + SIGNATURE, LARGEST_MANIFEST)))
-    if name + CHECKS not in existing:
-        return manifest
-    return manifest.with_checks(checks_from_json(store.read(name + CHECKS, LARGEST_MANIFEST)))
+
+    def beside(ending: str) -> bytes:
+        with suppress(DamagedBackup):  # an oversized file is as good as a missing one: it must not hide the backup
+            if name + ending in existing:
+                return store.read(name + ending, LARGEST_MANIFEST)
+        return b""
+
+    manifest = replace(manifest, signer=signer_of(written, beside(SIGNATURE)))
+    checks = beside(CHECKS)
+    return manifest.with_checks(checks_from_json(checks)) if checks else manifest
 
 
 def write_manifest(store: Store, manifest: Manifest, signing_key: str = "") -> Manifest:
@@ -370,17 +375,23 @@ class Trust:
     signers: Collection[str] = ()
     warn: Callable[[str], None] = lambda _: None
 
+    def accepts(self, manifest: Manifest) -> bool:
+        return not self.signers or manifest.signer in self.signers
+
     def latest(self, backups: Sequence[Manifest]) -> Manifest:
-        """The newest backup that is signed; if there is none, the newest."""
-        newest = backups[0]
-        if not self.signers or newest.signer in self.signers:
-            return newest
-        for each in backups:
-            if each.signer in self.signers:
-                self.warn(f"{newest.name} is newer, but {self.describe(newest)}: to use it, name it")
-                return each
-        self.warn(f"{newest.name} is {self.describe(newest)}, as are all backups here: make sure that it is yours")
-        return newest
+        """Select the newest trusted backup. The others are left out before sorting: their dates may be forged."""
+        trusted = newest_first(filter(self.accepts, backups))
+        if not trusted:
+            raise Refused(
+                f"no backup has a valid signature from a key in backup_signers; the newest, {backups[0].name}, is "
+                f"{self.describe(backups[0])}",
+                hint="Anyone with write access to the backup location could have created it. If you trust a backup,\n"
+                "  pass its name instead of latest. List them with: cpkit backup list",
+            )
+        others = (backup for backup in backups if not self.accepts(backup))
+        if newer := next((backup for backup in others if newest_first((trusted[0], backup))[0] is backup), None):
+            self.warn(f"{newer.name} is newer, but {self.describe(newer)}: to use it, name it")
+        return trusted[0]
 
     def describe(self, manifest: Manifest) -> str:
         if not manifest.signer:
@@ -404,7 +415,10 @@ def find_backup(store: Store, name: str, cluster: str = "", trust: Trust = Trust
         incomplete = any(each.startswith(f"{name}.") for each in sizes)
         why = ": its upload was interrupted" if incomplete else ""
         raise NoSuchBackup(f"{store} holds no backup {name}{why}", hint="List them with: cpkit backup list")
-    return _read(store, name, sizes)
+    manifest = _read(store, name, sizes)
+    if not trust.accepts(manifest):
+        trust.warn(f"{name} is {trust.describe(manifest)}: anyone with write access to {store} could have created it")
+    return manifest
 
 
 def record_check(
@@ -479,6 +493,22 @@ def reasons_to_keep(backups: Iterable[Manifest], retention: Retention) -> list[t
     keep(ordered[:1], "newest")
     keep([each for each in ordered if each.proven][:1], "newest drilled")
     return [(each, reasons[each.name]) for each in ordered]
+
+
+def apply_retention(
+    backups: Sequence[Manifest], retention: Retention, trust: Trust
+) -> list[tuple[Manifest, list[str]]]:
+    """List backups with the reasons to keep each, the trusted ones first. Only trusted backups displace others.
+
+    Each untrusted backup competes with the trusted ones alone. So the unsigned backups of earlier releases age out as
+    signed ones are taken, and a forged backup cannot push them out either.
+    """
+    trusted = [backup for backup in backups if trust.accepts(backup)]
+    decisions = reasons_to_keep(trusted, retention)
+    for backup in backups:
+        if not trust.accepts(backup):
+            decisions += [pair for pair in reasons_to_keep([*trusted, backup], retention) if pair[0] is backup]
+    return decisions
 
 
 def interrupted_uploads(leftovers: Iterable[str], now: datetime, age: timedelta) -> tuple[str, ...]:

@@ -243,9 +243,9 @@ def list_(
     """List the backups in a store, newest first, and what interrupted uploads have left there."""
     from cpkit.backup.store import read_catalogue
 
-    with _open_store(store, inventory) as (opened, cluster, _):
+    with _open_store(store, inventory) as (opened, cluster, trust):
         found = read_catalogue(opened, "" if everything else cluster)
-    echo(_to_json({"store": str(opened), **asdict(found)}) if output == "json" else _list(found, opened))
+    echo(_to_json({"store": str(opened), **asdict(found)}) if output == "json" else _list(found, opened, trust))
 
 
 @backup_app.command(epilog=examples("cpkit backup show latest -i prod", "cpkit backup show latest -i prod -o json"))
@@ -405,7 +405,8 @@ def prune(
 ) -> None:
     """Delete the backups that no rule keeps, and what interrupted uploads have left.
 
-    The newest backup, and the newest one that a drill has restored, are always kept.
+    The newest backup, and the newest one that a drill has restored, are always kept. With backup_signers in the
+    inventory, a backup without a valid signature never displaces another one.
     """
     from cpkit.backup.archive import now
     from cpkit.backup.store import Retention, open_store
@@ -415,14 +416,21 @@ def prune(
     given = {"last": keep_last, "daily": keep_daily, "weekly": keep_weekly, "monthly": keep_monthly}
     rules = {name: getattr(spec, f"backup_keep_{name}", 0) if count is None else count for name, count in given.items()}
     with open_store(store_location_of(store, spec)) as opened:
-        plan = plan_prune(opened, spec.cluster_name if spec else "", Retention(**rules), now())
-        text, view = _format_prune(plan), run_view()
+        trust = _trust(spec)
+        plan = plan_prune(opened, spec.cluster_name if spec else "", Retention(**rules), now(), trust)
+        untrusted = [backup.name for backup, reasons in plan.backups if reasons and not trust.accepts(backup)]
+        if untrusted:
+            trust.warn(
+                f"backups without a valid signature from a key in backup_signers: {len(untrusted)} kept until signed "
+                "backups displace them. To delete one now: cpkit backup delete NAME"
+            )
+        text, view = _format_prune(plan, trust), run_view()
         if not dry_run and (plan.deleted or plan.leftovers):
             confirm_with(view, yes=yes)(text)
             prune_backups(opened, plan, view.say)
             text = f"Deleted {len(plan.deleted)} of {len(plan.backups)} backups."
         deleted = [each.name for each in plan.deleted]
-        print_result(output, text, deleted=deleted, leftovers=plan.leftovers, dry_run=dry_run)
+        print_result(output, text, deleted=deleted, leftovers=plan.leftovers, untrusted=untrusted, dry_run=dry_run)
 
 
 @backup_app.command(epilog=examples("cpkit backup delete prod-20310506T070809Z-r4711 -i prod"))
@@ -495,7 +503,7 @@ def _format_taken(result: "BackupResult", store: str) -> str:
     return "\n".join(lines)
 
 
-def _list(found: "Catalogue", store: "Store") -> str:
+def _list(found: "Catalogue", store: "Store", trust: "Trust") -> str:
     encryption = {"recipients": "key", "passphrase": "passphrase", "none": "NO"}
     rows = [
         (
@@ -505,10 +513,11 @@ def _list(found: "Catalogue", store: "Store") -> str:
             encryption[each.encryption],
             format_age(each.verified.at) if each.verified else "never",
             format_age(each.proven.at) if each.proven else "never",
+            *(["yes" if trust.accepts(each) else "NO"] if trust.signers else []),
         )
         for each in found.backups
     ]
-    columns = ("NAME", "AGE", "SIZE", "ENCRYPTED", "VERIFIED", "DRILLED")
+    columns = ("NAME", "AGE", "SIZE", "ENCRYPTED", "VERIFIED", "DRILLED", *(["SIGNED"] if trust.signers else []))
     lines = [table(columns, rows) if rows else f"{store} holds no backup."]
     lines += [f"broken: {text}" for text in found.broken]
     lines += [f"incomplete: {name}" for name in found.leftovers]
@@ -557,12 +566,18 @@ def _format_verified(result: dict[str, Any], manifest: "Manifest", trust: "Trust
     )
 
 
-def _format_prune(plan: "PrunePlan") -> str:
+def _format_prune(plan: "PrunePlan", trust: "Trust") -> str:
     rows = [
-        ("keep" if reasons else "delete", each.name, format_age(each.created), ", ".join(reasons))
+        (
+            "keep" if reasons else "delete",
+            each.name,
+            format_age(each.created),
+            ", ".join(reasons),
+            "" if trust.accepts(each) else "no valid signature",
+        )
         for each, reasons in plan.backups
     ]
-    lines = [table(("", "NAME", "AGE", "KEPT AS"), rows)] if rows else ["There is no backup."]
+    lines = [table(("", "NAME", "AGE", "KEPT AS", ""), rows)] if rows else ["There is no backup."]
     lines += [f"delete  {name}, left over from an interrupted upload" for name in plan.leftovers]
     lines += [f"keep    {name}: the backup may be in progress" for name in plan.uploads]
     lines += [f"keep    broken: {text}" for text in plan.broken]

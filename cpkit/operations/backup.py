@@ -5,7 +5,15 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from cpkit.backup.archive import Manifest
-from cpkit.backup.store import Retention, Store, delete_backup, interrupted_uploads, read_catalogue, reasons_to_keep
+from cpkit.backup.store import (
+    Retention,
+    Store,
+    Trust,
+    apply_retention,
+    delete_backup,
+    interrupted_uploads,
+    read_catalogue,
+)
 from cpkit.errors import UsageError
 
 UPLOAD_TIMEOUT = timedelta(hours=24)  # a younger leftover may belong to a backup that is being taken
@@ -23,7 +31,7 @@ class PrunePlan:
         return [backup for backup, reasons in self.backups if not reasons]
 
 
-def plan_prune(store: Store, cluster: str, retention: Retention, at: datetime) -> PrunePlan:
+def plan_prune(store: Store, cluster: str, retention: Retention, at: datetime, trust: Trust = Trust()) -> PrunePlan:  # noqa: B008 - frozen
     """Apply the same rules to each cluster's backups; rules that keep nothing are refused.
 
     Two clusters that were given the same name have different endpoints.
@@ -34,10 +42,11 @@ def plan_prune(store: Store, cluster: str, retention: Retention, at: datetime) -
             hint="Pass --keep-last N and the like, or set backup_keep_last in the inventory.",
         )
     found = read_catalogue(store, cluster)
+    trusted = [backup for backup in found.backups if trust.accepts(backup)]
     clusters: dict[tuple[str, str], list[Manifest]] = {}
     for each in found.backups:
-        clusters.setdefault((each.cluster, _endpoint(each, found.backups)), []).append(each)
-    backups = [decision for same in clusters.values() for decision in reasons_to_keep(same, retention)]
+        clusters.setdefault((each.cluster, _endpoint(each, trusted)), []).append(each)
+    backups = [decision for same in clusters.values() for decision in apply_retention(same, retention, trust)]
     old = interrupted_uploads(found.leftovers, at, UPLOAD_TIMEOUT)
     return PrunePlan(backups, old, tuple(name for name in found.leftovers if name not in old), found.broken)
 

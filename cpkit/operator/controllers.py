@@ -329,7 +329,9 @@ async def prune(operator: Operator, uid: str, store: str) -> None:
         elif any(keep.values()):
             rules = [word for rule in ("last", *PERIODS) for word in (f"--keep-{rule}", str(keep.get(rule, 0)))]
             try:
-                await operator.commands.run("backup", "prune", "--store", store, *rules, "--yes")
+                pruned = await operator.commands.run("backup", "prune", "--store", store, *rules, "--yes")
+                if kept := len(pruned["untrusted"]):
+                    status["message"] = f"backups kept without a valid signature from backup_signers: {kept}"
             except CpkitError as error:
                 status["message"] = f"old backups were not pruned: {error}"
         await asyncio.to_thread(operator.objects.patch_status, SCHEDULES, name, status)

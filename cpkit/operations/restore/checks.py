@@ -247,7 +247,7 @@ def _parse_version(text: str) -> Version | None:
 def choose_backup(store: Store, name: str, cluster: str, trust: Trust = Trust()) -> Manifest:  # noqa: B008 - frozen
     """Find the backup to restore; `latest` is this cluster's own."""
     if name != LATEST:
-        return find_backup(store, name)
+        return find_backup(store, name, trust=trust)
     backups = read_catalogue(store).backups
     own = [each for each in backups if each.cluster == cluster]
     if own:

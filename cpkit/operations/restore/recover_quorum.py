@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field
 
 from cpkit.backup.archive import Manifest
 from cpkit.backup.keys import DecryptWith, EncryptWith
-from cpkit.backup.store import find_backup, open_store
+from cpkit.backup.store import Trust, find_backup, open_store
 from cpkit.change.backup import BackupOptions, take_backup
 from cpkit.change.frame import open_change
 from cpkit.change.in_progress import restore_in_progress
@@ -41,7 +41,7 @@ def recover_quorum(
     begun = restore_in_progress(grounds)
     if begun:
         with open_store(options.location) as store:
-            base = find_backup(store, begun.backup)
+            base = find_backup(store, begun.backup, trust=Trust(cluster.spec.backup_signers, listener.say))
         return _restore_survivor(cluster, options, gone, base, listener, confirm)
     require_unlocked(cluster)
     with open_change(cluster, "etcd-recover", listener) as plays:

@@ -233,6 +233,11 @@ def _check_everything(
         manifest = options.backup
         if found and not options.named and found.backup != manifest.name:
             manifest = find_backup(store, found.backup)
+            if not Trust(cluster.spec.backup_signers).accepts(manifest):
+                raise Refused(
+                    f"a restore of {manifest.name} is in progress, and that backup has no valid signature",
+                    hint="To finish it, pass that name instead of latest. To go back: cpkit restore etcd --abort",
+                )
         if not (found or options.again):
             refuse_repeated_restore(facts, manifest.name, named=options.named)
     with step(f"Verify {manifest.name}"):

@@ -9,7 +9,7 @@ from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
 from cpkit.backup.keys import key_from_texts
-from cpkit.backup.store import find_backup, open_store
+from cpkit.backup.store import Trust, find_backup, open_store
 from cpkit.backup.verify import read_snapshot
 from cpkit.errors import CpkitError
 from cpkit.inventory.load import load_inventory
@@ -18,6 +18,8 @@ from cpkit.ssh import Connection, connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from cpkit.inventory.spec import Cluster
 
 SLOWEST = 1 << 20  # bytes a second; a slower transfer times out
 
@@ -80,16 +82,16 @@ class ActionModule(ActionBase):
             with connect(node) as connection:
                 there = self._receive(connection, "look")
                 if not there and not self._task.check_mode:
-                    self._send(connection)
+                    self._send(connection, cluster)
         except CpkitError as error:
             raise AnsibleActionFail(f"{error}. {error.hint}".strip()) from error
         return {"changed": not there}
 
-    def _send(self, connection: Connection) -> None:
+    def _send(self, connection: Connection, cluster: Cluster) -> None:
         wanted = self._task.args
         key = key_from_texts(read_secrets(int(wanted["key_descriptor"]), "key of a backup"))
         with open_store(wanted["store"]) as store:
-            manifest = find_backup(store, wanted["backup"])
+            manifest = find_backup(store, wanted["backup"], cluster.name, Trust(cluster.spec.backup_signers))
             self._receive(connection, "receive", read_snapshot(store, manifest, key))
 
     def _receive(self, connection: Connection, word: str, stdin: Iterable[bytes] = ()) -> bool:
