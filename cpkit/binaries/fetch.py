@@ -3,17 +3,13 @@
 import lzma
 import re
 import shutil
-import ssl
 import tarfile
 import tempfile
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import astuple, dataclass, field
-from json import JSONDecodeError
 from pathlib import Path
-
-import httpx
 
 from cpkit.binaries.build import build
 from cpkit.binaries.cache import (
@@ -41,25 +37,22 @@ from cpkit.binaries.cache import (
     own_image,
     sha256_of,
 )
-from cpkit.binaries.images import INDEXES, MANIFESTS, Image, image_of, pull, server_of
+from cpkit.binaries.images import Image, image_of, pull
+from cpkit.binaries.web import (
+    SOURCE_HINT,
+    NotThere,
+    SiteUnreachable,
+    open_registry,
+    open_website,
+    require_checksum,
+    without_password,
+)
 from cpkit.errors import CpkitError, UsageError
 from cpkit.versions import Version, version_table
 
 KUBERNETES_SITE = "https://dl.k8s.io"
 GITHUB = "https://github.com"
-TIMEOUT = httpx.Timeout(20.0, connect=3.0)
-ATTEMPTS = 3
-LONGEST_TEXT = 4 << 20  # bytes of a list of checksums or a manifest, as registries have it
 TAR_SUFFIXES = {".tar": "w", ".tar.gz": "w:gz", ".tgz": "w:gz", ".tar.xz": "w:xz"}
-SOURCE_HINT = "Name a mirror or an exported bundle with --source."
-
-
-class NotThere(CpkitError):
-    """A source does not have a file."""
-
-
-class Tampered(CpkitError):
-    """A file does not match its published checksum; no other source is tried."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +64,7 @@ class Registries:
 
 
 OPEN = Registries()
+CONTROL_PLANE_ONLY = frozenset({ETCD, COREDNS, METRICS_SERVER})  # workers never get these
 
 
 @dataclass(frozen=True)
@@ -107,7 +101,7 @@ def image_targets(names: Iterable[str], arch: str = "") -> tuple[Target, ...]:
 
 
 def cluster_targets(kubernetes: Version, etcd: Version, arch: str = "") -> tuple[Target, ...]:
-    """What the nodes of a cluster need beside a runtime. A restore needs no more, so older bundles do for it."""
+    """What the nodes of a cluster need beside a runtime."""
     arch, table = arch or host_arch(), version_table()
     return (
         Target(KUBERNETES, kubernetes, arch),
@@ -125,12 +119,17 @@ class Extras:
     runtime: bool = True
     metrics: bool = False
     images: Sequence[str] = ()
+    flannel: bool = True
 
 
 def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str = "") -> tuple[Target, ...]:
     """All that the nodes of a cluster need."""
     return (
-        *cluster_targets(kubernetes, etcd, arch),
+        *(
+            target
+            for target in cluster_targets(kubernetes, etcd, arch)
+            if extras.flannel or target.product is not FLANNEL
+        ),
         *(runtime_targets(kubernetes, arch) if extras.runtime else ()),
         *([Target(METRICS_SERVER, version_table().metrics_server, arch or host_arch())] if extras.metrics else ()),
         *image_targets(extras.images, arch),
@@ -145,8 +144,9 @@ def ensure(
 
 
 def cached(kubernetes: Version, etcd: Version) -> dict[str, Binary] | None:
-    """Return the same binaries if the cache has all of them."""
-    entries = [Cache.default().lookup(target) for target in cluster_targets(kubernetes, etcd)]
+    """Return the binaries of Kubernetes and etcd if the cache has both."""
+    targets = Target(KUBERNETES, kubernetes, host_arch()), Target(ETCD, etcd, host_arch())
+    entries = [Cache.default().lookup(target) for target in targets]
     return by_name(filter(None, entries)) if all(entries) else None
 
 
@@ -188,14 +188,12 @@ def fetch(
 
 
 def _download_or_build(workspace: Path, target: Target, tools: Path, progress: Progress) -> Origin:
-    """Put the target's binaries into workspace/staging."""
+    """Put the target's binaries into workspace/staging; build them only if the release site never responds."""
     if target.product is CONFORMANCE:  # it is published as archives of a gigabyte
         return build(target, _empty(workspace / "staging"), workspace, tools, progress)
     try:
         return from_release_site(target, workspace, progress)
-    except Tampered:
-        raise
-    except CpkitError as error:
+    except SiteUnreachable as error:
         progress.say(f"{error.message}; building {target} from Go modules instead, which takes minutes")
         failure = error.message
     try:
@@ -238,7 +236,8 @@ def from_mirror(source: str, target: Target, workspace: Path, progress: Progress
 def from_registry(target: Target, workspace: Path, progress: Progress, registries: Registries = OPEN) -> Origin:
     image = image_of(target)
     assert image is not None  # noqa: S101 - only images are pulled
-    with open_registry(image, workspace, progress, registries) as registry:
+    ca, login = registries.cas.get(image.registry, ""), registries.logins.get(image.registry)
+    with open_registry(image, workspace, progress, ca, login) as registry:
         pull(registry, image, target, _empty(workspace / "staging"))
     return Origin("release", image.registry)
 
@@ -275,7 +274,7 @@ def newest_patch(kubernetes: Version, source: str) -> Version | None:
     url = KUBERNETES_SITE if source == "auto" else source
     if url.startswith(("http://", "https://")):
         with suppress(CpkitError), open_website(url, Path(), Silent()) as site:
-            return Version.parse(site.read(f"release/stable-{kubernetes.series}.txt").strip())
+            return Version.parse(site.read_once(f"release/stable-{kubernetes.series}.txt").strip())
     return None
 
 
@@ -301,18 +300,6 @@ def parse_checksum(text: str, name: str) -> str:
             hint="It may be a login page or a proxy's error. Open the source in a browser.",
         )
     return match[1].lower()
-
-
-def require_checksum(path: Path, sha256: str, source: str) -> None:
-    """Delete a file and raise Tampered unless it has this checksum."""
-    found, size = sha256_of(path), path.stat().st_size
-    if found != sha256:
-        path.unlink()
-        raise Tampered(
-            f"{source} has the wrong checksum: {found} ({size} bytes), published is {sha256}",
-            hint="It is truncated or was changed. Nothing was cached. Synchronise or export it again, "
-            "or name another --source.",
-        )
 
 
 @dataclass(frozen=True)
@@ -356,110 +343,6 @@ def extract(archive: Path, target: Path) -> None:
                     written[entry.name] = path
     except (tarfile.TarError, KeyError, RecursionError, EOFError, lzma.LZMAError, zlib.error) as error:
         raise CpkitError(f"{archive} cannot be unpacked: {error}", hint="Copy or export it again.") from error
-
-
-def without_password(url: str) -> str:
-    return re.sub(r"^(\w+://)[^/@]*@", r"\1", url)
-
-
-@dataclass(frozen=True)
-class Website:
-    """A web server; partial downloads stay in the workspace and are resumed."""
-
-    url: str
-    client: httpx.Client
-    workspace: Path
-    progress: Progress
-
-    def read(self, path: str) -> str:
-        url, text = f"{self.url}/{path}", bytearray()
-        with _http_errors(url), self.client.stream("GET", url) as response:
-            for chunk in response.raise_for_status().iter_bytes():
-                text += chunk
-                if len(text) > LONGEST_TEXT:
-                    raise CpkitError(
-                        f"{without_password(url)} is longer than {LONGEST_TEXT >> 20} MiB", hint=SOURCE_HINT
-                    )
-        return text.decode(errors="replace")
-
-    def copy(self, path: str, target: Path, sha256: str) -> None:
-        url = f"{self.url}/{path}"
-        part = self.workspace / f"{target.name}.{sha256[:16]}.part"
-        with _http_errors(url):
-            for attempt in range(1, ATTEMPTS + 1):
-                try:
-                    self._download(url, part, target.name)
-                    break
-                except httpx.TransportError:
-                    if attempt == ATTEMPTS:
-                        raise
-        require_checksum(part, sha256, without_password(url))
-        part.rename(target)
-
-    def _download(self, url: str, part: Path, name: str) -> None:
-        start = part.stat().st_size if part.exists() else 0
-        headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={start}-"} if start else {})
-        with self.client.stream("GET", url, headers=headers) as response:
-            if response.status_code == httpx.codes.REQUESTED_RANGE_NOT_SATISFIABLE:
-                return  # it was complete
-            response.raise_for_status()
-            done = start if response.status_code == httpx.codes.PARTIAL_CONTENT else 0
-            total = done + int(response.headers.get("Content-Length", 0))
-            with part.open("ab" if done else "wb") as handle:
-                for chunk in response.iter_raw():
-                    handle.write(chunk)
-                    done += len(chunk)
-                    if done >> 20 != (done - len(chunk)) >> 20:
-                        self.progress.status(f"{name}: {done >> 20} of {total >> 20} MiB")
-
-
-@contextmanager
-def open_website(url: str, workspace: Path, progress: Progress, ca: str = "") -> Iterator[Website]:
-    context = ssl.create_default_context()
-    if ca:
-        context.load_verify_locations(cadata=ca)
-    with httpx.Client(timeout=TIMEOUT, follow_redirects=True, verify=context) as client:
-        yield Website(url.rstrip("/"), client, workspace, progress)
-
-
-@contextmanager
-def open_registry(image: Image, workspace: Path, progress: Progress, registries: Registries) -> Iterator[Website]:
-    """Open an image's repository: with its login, or the token that it gives for that or to everybody."""
-    url, login = f"https://{server_of(image.registry)}/v2/{image.repository}", registries.logins.get(image.registry)
-    with open_website(url, workspace, progress, registries.cas.get(image.registry, "")) as site:
-        site.client.headers["Accept"] = ", ".join((*INDEXES, *MANIFESTS))
-        auth = httpx.BasicAuth(login["username"], login["password"]) if login else None
-        with _http_errors(site.url):
-            refused = site.client.head(f"{site.url}/manifests/{image.tag}").headers.get("WWW-Authenticate", "")
-            challenge = dict(re.findall(r'(\w+)="([^"]*)"', refused))
-            if refused.lower().startswith("bearer") and challenge.get("realm", "").startswith("https://"):
-                wanted = {"service": challenge.get("service", ""), "scope": f"repository:{image.repository}:pull"}
-                given = site.client.get(challenge["realm"], params=wanted, auth=auth).raise_for_status().json()
-                site.client.headers["Authorization"] = f"Bearer {given.get('token') or given.get('access_token')}"
-            elif auth:
-                site.client.auth = auth
-        yield site
-
-
-@contextmanager
-def _http_errors(url: str) -> Iterator[None]:
-    shown = without_password(url)
-    try:
-        yield
-    except httpx.HTTPStatusError as error:
-        code = error.response.status_code
-        kind = NotThere if code in (httpx.codes.NOT_FOUND, httpx.codes.GONE) else CpkitError
-        hint = f"Check the version and the architecture. {SOURCE_HINT}"
-        if code == httpx.codes.UNAUTHORIZED:
-            hint = "Check its name and the login; that of a registry is in containerd_registry_logins."
-        raise kind(f"{shown}: {code} {error.response.reason_phrase}", hint=hint) from error
-    except httpx.ConnectError as error:
-        raise CpkitError(f"cannot reach {httpx.URL(url).host} ({error})", hint=SOURCE_HINT) from error
-    except (httpx.HTTPError, httpx.InvalidURL, JSONDecodeError) as error:
-        raise CpkitError(
-            f"{shown}: {error or type(error).__name__}",
-            hint="Run the same command again to resume the download, or name another --source.",
-        ) from error
 
 
 def export(entries: Sequence[Entry], destination: Path, progress: Progress) -> None:

@@ -2,17 +2,23 @@
 
 import re
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
-from cpkit.binaries.cache import Binary
+from cpkit.binaries.cache import ETCD, KUBERNETES, Binary, Product, host_arch
 from cpkit.binaries.cache import Target as Fetchable
 from cpkit.binaries.fetch import Extras, Registries, by_name, fetch, node_targets
 from cpkit.change.components import Target
 from cpkit.change.refusals import Refusal
-from cpkit.inventory.spec import Cluster, ClusterSpec
+from cpkit.inventory.spec import Cluster, ClusterSpec, Node
 from cpkit.run import Listener
+from cpkit.ssh import connect, fan_out
 
 FLAGS_TIMEOUT = 20.0  # seconds a binary may take to read its flags
+QUERY_TIMEOUT = 20.0
+# The same test as `kubeadm__form` in role kubeadm.
+FIND_PACKAGE = (
+    "dpkg-query --show --showformat='${db:Status-Status}' kubeadm | grep -qx installed || rpm --query kubeadm"
+)
 
 
 def refuse_flags(cluster: Cluster, target: Target, binaries: Mapping[str, Binary]) -> Iterator[Refusal]:
@@ -55,16 +61,42 @@ def _error_line(text: str) -> str:
 
 def wanted_binaries(spec: ClusterSpec, target: Target | None = None) -> tuple[Fetchable, ...]:
     """What the nodes need for the inventory's versions, or for those of a target."""
-    versions, own = target or Target(spec.kubernetes, spec.etcd), spec.cluster_layout == "cpkit"
-    extras = Extras(spec.own_runtime, own and spec.cluster_metrics_server, spec.containerd_images if own else ())
+    versions = target or Target(spec.kubernetes, spec.etcd)
+    if spec.cluster_layout != "cpkit":  # cpkit installs neither their runtime nor their add-ons
+        return Fetchable(KUBERNETES, versions.kubernetes, host_arch()), Fetchable(ETCD, versions.etcd, host_arch())
+    flannel = spec.cluster_pod_network == "flannel"
+    extras = Extras(spec.own_runtime, spec.cluster_metrics_server, spec.containerd_images, flannel)
     return node_targets(versions.kubernetes, versions.etcd, extras)
 
 
-def fetch_binaries(cluster: Cluster, listener: Listener, target: Target | None = None) -> dict[str, Binary]:
-    """Have all of that in the cache."""
+def fetch_binaries(
+    cluster: Cluster,
+    listener: Listener,
+    target: Target | None = None,
+    *,
+    only: Collection[Product] | None = None,
+    without: Collection[Product] = (),
+) -> dict[str, Binary]:
+    """Fetch what the nodes need into the cache; `only` and `without` narrow that down to what a command uses."""
     spec = cluster.spec
     registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
     return by_name(
-        fetch(each, source=spec.artifacts_source, progress=listener, registries=registries)
-        for each in wanted_binaries(spec, target)
+        fetch(wanted, source=spec.artifacts_source, progress=listener, registries=registries)
+        for wanted in wanted_binaries(spec, target)
+        if (only is None or wanted.product in only) and wanted.product not in without
     )
+
+
+def fetch_for_upgrade(cluster: Cluster, listener: Listener, target: Target) -> None:
+    """Fetch a target's binaries. kubeadm pulls its own images, and nodes with its packages get new packages."""
+    if cluster.spec.cluster_layout == "cpkit":
+        fetch_binaries(cluster, listener, target)
+        return
+    packaged = fan_out((*cluster.control_plane, *cluster.workers), _has_kubeadm_package, deadline=2 * QUERY_TIMEOUT)
+    if not all(answer is True for answer in packaged.values()):
+        fetch_binaries(cluster, listener, target, only=[KUBERNETES])
+
+
+def _has_kubeadm_package(node: Node) -> bool:
+    with connect(node) as connection:
+        return not connection.run(["sh", "-c", FIND_PACKAGE], timeout=QUERY_TIMEOUT).rc

@@ -58,7 +58,8 @@ def fetch(
 ) -> None:
     """Download binaries into the cache and verify their checksums.
 
-    They come from the release site, or are built from Go modules where it is unreachable. Downloads resume.
+    They come from the release site. Failed requests are retried, and downloads resume. Only if the site never
+    responds are they built from Go modules.
     """
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     lines = (
@@ -160,7 +161,7 @@ class Wanted:
 
 def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
     """Fetch what is wanted; a mirror of an earlier release has the version that was the default then."""
-    from cpkit.binaries.fetch import NotThere
+    from cpkit.binaries.web import NotThere
     from cpkit.versions import version_table
 
     try:
@@ -176,16 +177,18 @@ def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
 
 def _fetch_each(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
     """A mirror may lack what earlier releases did not install."""
-    from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, RUNC
-    from cpkit.binaries.fetch import OPEN, NotThere, Registries, fetch, image_targets
+    from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, PRODUCTS, RUNC
+    from cpkit.binaries.fetch import OPEN, Registries, fetch, image_targets
+    from cpkit.binaries.web import NotThere
+    from cpkit.change.binaries import wanted_binaries
     from cpkit.inventory.load import load_inventory
 
-    registries, entries, unused = OPEN, [], []
+    registries, entries, unused = OPEN, [], set()
     if wanted.inventory:
         spec = load_inventory(wanted.inventory).spec
         registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
         wanted = replace(wanted, images=[*spec.containerd_images, *wanted.images])
-        unused = [] if spec.cluster_metrics_server else [METRICS_SERVER]
+        unused = {*PRODUCTS} - {target.product for target in wanted_binaries(spec)}
         if not wanted.versions:
             wanted = replace(wanted, versions=[str(spec.kubernetes)], etcd=wanted.etcd or str(spec.etcd))
     try:

@@ -189,9 +189,10 @@ def sandbox(kubernetes: str, etcd: str, scratch: Path) -> Iterator[Sandbox]:
     """Make a private directory, deleted at the end; what a killed run has left is deleted first."""
     binaries = cached(Version.parse(kubernetes), Version.parse(etcd))
     if binaries is None:
+        fetch = f"cpkit artifacts fetch --version {kubernetes} --etcd-version {etcd}"
         raise Refused(
             f"Kubernetes {kubernetes} and etcd {etcd}, which the backup was taken of, are not in the cache",
-            hint=f"Fetch them first: cpkit artifacts fetch --version {kubernetes} --etcd-version {etcd}",
+            hint=f"Fetch them first:\n  {fetch} --only kubernetes\n  {fetch} --only etcd",
         )
     for old in scratch.glob(f"{PREFIX}[0-9]*-????????"):  # as named below
         if old.stat().st_uid == os.getuid() and not Path("/proc", old.name.split("-")[2]).exists():

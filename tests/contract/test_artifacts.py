@@ -30,7 +30,6 @@ from cpkit.binaries.cache import (
     host_arch,
 )
 from cpkit.binaries.fetch import (
-    Tampered,
     cluster_targets,
     export,
     extract,
@@ -39,6 +38,7 @@ from cpkit.binaries.fetch import (
     parse_checksum,
     runtime_targets,
 )
+from cpkit.binaries.web import LONGEST_TEXT, Tampered
 from cpkit.cli.artifacts import artifacts_app
 from cpkit.errors import CpkitError, UsageError
 from cpkit.versions import Version
@@ -59,6 +59,11 @@ class RecordedProgress(Silent):
 
     def say(self, text: str) -> None:
         self.lines.append(text)
+
+
+@pytest.fixture(autouse=True)
+def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cpkit.binaries.web.FIRST_DELAY", 0.0)
 
 
 @pytest.fixture
@@ -144,12 +149,12 @@ def test_missing_and_changed_files_of_a_mirror_are_refused(
 
 
 def test_a_download_resumes_also_in_another_run(site: Site, cache: Cache) -> None:
-    site.cut_after[ETCD_PATH] = [100_000, 50_000, 50_000]
+    site.cut_after[ETCD_PATH] = [100_000, 50_000, 50_000, 10_000, 10_000]
     with pytest.raises(CpkitError) as caught:
         fetch(TARGET, source=site.url, cache=cache)
     assert "resume the download" in caught.value.hint
     assert contents(fetch(TARGET, source=site.url, cache=cache)) == CONTENT
-    assert site.ranges == ["100000", "150000", "200000"]
+    assert site.ranges == ["100000", "150000", "200000", "210000", "220000"]
 
 
 def publish_release(site: Site, folder: str, sums: str, file: str, body: bytes) -> None:
@@ -213,7 +218,7 @@ def test_the_newest_patch_is_asked_where_that_is_possible(site: Site, tmp_path: 
 
 
 def test_a_list_of_checksums_has_a_limit(site: Site, cache: Cache) -> None:
-    site.files[site.path(TARGET, "etcd.sha256")] = SHA.encode() + b" " * sources.LONGEST_TEXT
+    site.files[site.path(TARGET, "etcd.sha256")] = SHA.encode() + b" " * LONGEST_TEXT
     with pytest.raises(CpkitError, match="is longer than 4 MiB"):
         fetch(TARGET, source=site.url, cache=cache)
 

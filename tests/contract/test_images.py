@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from cpkit.binaries.cache import COREDNS, FLANNEL, Silent, Target
-from cpkit.binaries.fetch import Tampered, open_website
 from cpkit.binaries.images import INDEXES, MANIFESTS, Image, pull, write_image
+from cpkit.binaries.web import Tampered, open_website
 from cpkit.errors import CpkitError
 from cpkit.versions import Version
 from tests.contract.artifact_server import Site, serve

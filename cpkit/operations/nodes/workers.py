@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from cpkit.binaries.fetch import CONTROL_PLANE_ONLY
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.kubelets import drain, require_ready, runs_pods
 from cpkit.change.refusals import require_drainable
@@ -33,7 +34,7 @@ def add_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *, c
         change.preflight(wanted)
         nodes = [f"{name} ({address})" for name, address in wanted.items()]
         if change.confirmed(f"Add {join(nodes)} to {cluster.name} as workers", confirm):
-            fetch_binaries(cluster, listener)
+            fetch_binaries(cluster, listener, without=CONTROL_PLANE_ONLY)
             with change.monitored():
                 if new:
                     change.write_inventory(lambda: with_nodes(cluster.inventory, new, "worker")[0])
@@ -91,7 +92,7 @@ def replace_worker(cluster: Cluster, options: NodeOptions, listener: Listener, *
         if moves:
             plan += f"\n  {here[name]} must be off, and stay off: the same Pods would run on both."
         if change.confirmed(plan, confirm):
-            fetch_binaries(cluster, listener)
+            fetch_binaries(cluster, listener, without=CONTROL_PLANE_ONLY)
             with change.monitored():
                 with change.locked(change.servers):
                     _take_out_workers(change, snapshot, [name])

@@ -13,7 +13,7 @@ from cpkit.backup.contents import COMPARED_FILES, key_files
 from cpkit.backup.keys import key_to_texts
 from cpkit.backup.store import Store, Trust, find_backup, open_store
 from cpkit.backup.verify import VerifiedBackup, verify_backup
-from cpkit.binaries.fetch import ensure
+from cpkit.binaries.cache import COREDNS, ETCD, FLANNEL, KUBERNETES, PAUSE
 from cpkit.change.backup import trust_own_backups
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.frame import monitored, open_change
@@ -256,7 +256,7 @@ def _check_everything(
         raise_blocking(objections, "it cannot be restored now", "Nothing was changed.")
     unprepared = tuple(name for name, each in facts.items() if each.lacking)
     if cluster.spec.cluster_layout == "kubeadm":
-        fetch_binaries(cluster, listener)  # for etcdutl
+        fetch_binaries(cluster, listener, only=[ETCD])  # for etcdutl
     elif unprepared:
         with step("Run the preflight checks"):
             require_odd_control_plane(len(cluster.control_plane))
@@ -410,8 +410,7 @@ def _restore_play(
 
 def _prepare_nodes(plays: Plays, checked: CheckedRestore, play: ansible.Play) -> None:
     """Install binaries, units and the backup's keys; start nothing that serves data."""
-    spec = plays.cluster.spec
-    ensure(spec.kubernetes, spec.etcd, source=spec.artifacts_source, progress=plays.listener)  # the data needs no more
+    fetch_binaries(plays.cluster, plays.listener, only=[KUBERNETES, ETCD, FLANNEL, COREDNS, PAUSE])  # no runtime yet
     with secrets_descriptor(key_files(checked.backup)) as descriptor:
         more = {"etcd_restore_files_descriptor": descriptor, "etcd_restore_lacking": checked.unprepared}
         preparing = replace(play, tags="prepare", limit="all", variables={**play.variables, **more})

@@ -9,7 +9,7 @@ from pathlib import Path
 from cpkit import ansible
 from cpkit.availability import Monitor
 from cpkit.change.backup import BackupOptions, take_backup
-from cpkit.change.binaries import fetch_binaries
+from cpkit.change.binaries import fetch_for_upgrade
 from cpkit.change.components import Target, allowed_downgrade, running_versions
 from cpkit.change.frame import monitored, open_change
 from cpkit.change.kubelets import change_kubelets
@@ -73,7 +73,7 @@ def upgrade(cluster: Cluster, options: UpgradeOptions, listener: Listener, *, co
         )
     targets = (plan.target, *plan.then)
     for each in targets:
-        fetch_binaries(cluster, listener, each)
+        fetch_for_upgrade(cluster, listener, each)
     refusals = [found for each in targets for found in refuse_binaries(cluster, before, each)]
     raise_refusals(refusals, "cpkit upgrade plan")
     confirm("\n".join(format_upgrade_plan(plan)))

@@ -7,8 +7,8 @@ from typing import Any
 from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
-from cpkit.binaries.cache import ARCHITECTURES, COREDNS, ETCD, METRICS_SERVER, OWN_IMAGES, Binary, Cache, host_arch
-from cpkit.binaries.fetch import Extras, Registries, by_name, fetch, node_targets
+from cpkit.binaries.cache import ARCHITECTURES, OWN_IMAGES, Binary, Cache, host_arch
+from cpkit.binaries.fetch import CONTROL_PLANE_ONLY, Extras, Registries, by_name, fetch, node_targets
 from cpkit.errors import CpkitError
 from cpkit.paths import cache_dir
 from cpkit.versions import Version
@@ -17,9 +17,16 @@ from cpkit.versions import Version
 def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any]) -> dict[str, Binary]:
     """Look up what a node needs. Only here is it known that a node has another architecture, so that is fetched."""
     kubernetes, etcd = Version.parse(arguments["kubernetes"]), Version.parse(arguments["etcd"])
-    extras = Extras(bool(arguments.get("runtime")), bool(arguments.get("metrics")), arguments.get("images", ()))
-    unneeded = {ETCD, COREDNS, METRICS_SERVER} if "worker" in variables.get("group_names", ()) else set()
+    extras = Extras(
+        bool(arguments.get("runtime")),
+        bool(arguments.get("metrics")),
+        arguments.get("images", ()),
+        arguments.get("flannel", True),
+    )
+    unneeded = CONTROL_PLANE_ONLY if "worker" in variables.get("group_names", ()) else set()
     targets = [target for target in node_targets(kubernetes, etcd, extras, arch) if target.product not in unneeded]
+    if only := arguments.get("only"):
+        targets = [target for target in targets if {*only} & {*target.product.binaries}]
     if arch != host_arch():
         registries = Registries(variables["containerd_registry_cas"], variables["containerd_registry_logins"])
         return by_name(fetch(target, source=variables["artifacts_source"], registries=registries) for target in targets)
