@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cpkit.errors import CpkitError, Exit, Locked, Refused
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.spec import Cluster, may_be_template
 from cpkit.paths import ansible_root
 from cpkit.processes import die_with_parent
 
@@ -99,7 +99,7 @@ def argv(play: Play) -> list[str]:
 def _without_templates(value: Any) -> Any:
     """Have Ansible take text as it is: some of it comes from nodes, and a template runs commands here."""
     if isinstance(value, str):
-        return {"__ansible_unsafe": value} if "{{" in value or "{%" in value or "{#" in value else value
+        return {"__ansible_unsafe": value} if may_be_template(value) else value
     if isinstance(value, Mapping):
         return {name: _without_templates(each) for name, each in value.items()}
     return [_without_templates(each) for each in value] if isinstance(value, Collection) else value

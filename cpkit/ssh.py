@@ -126,8 +126,8 @@ class Hop:
         return f"{self.host}:{self.port}"
 
     def ssh(self, *more: str) -> tuple[str, ...]:
-        """The command line that connects there; a command may follow."""
-        return ("ssh", *more, *_options(f"ControlPath={self.control}"), *self.options, self.name)
+        """The command line that connects there, with more options; only a command may follow."""
+        return ("ssh", *more, *_options(f"ControlPath={self.control}"), *self.options, "--", self.name)
 
 
 @cache
@@ -196,12 +196,13 @@ def _through(hops: Sequence[Hop]) -> tuple[str, ...]:
     """The option of ssh to go through these servers, of which the last one is reached through the others."""
     if not hops:
         return ()
-    return _options(f"ProxyCommand={shlex.join(hops[-1].ssh()).replace('%', '%%')} -W [%h]:%p")
+    program, *words = hops[-1].ssh()
+    return _options(f"ProxyCommand={program} -W '[%h]:%p' {shlex.join(words).replace('%', '%%')}")
 
 
 def _look_up(name: str, options: tuple[str, ...]) -> Hop:
     """Ask ssh what it makes of its configuration; it opens no connection."""
-    argv = ("ssh", "-G", *options, name)
+    argv = ("ssh", "-G", *options, "--", name)
     try:
         done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
@@ -240,7 +241,7 @@ def ansible_variables(target: "SshTarget") -> dict[str, str]:
     """What has Ansible call ssh and sudo as cpkit does."""
     last = route(target)[-1]
     last.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    words = shlex.join([*last.ssh()[1:-1], *_options(f"ConnectTimeout={CONNECT_TIMEOUT:.0f}")])
+    words = shlex.join([*last.ssh()[1:-2], *_options(f"ConnectTimeout={CONNECT_TIMEOUT:.0f}")])
     # Ansible needs no sudo for root, which it has to know by name.
     own = {"ansible_ssh_args": words, "ansible_become_method": "cpkit_sudo", "ansible_user": last.user}
     return own | {"ansible_ssh_common_args": "", "ansible_ssh_extra_args": ""}
@@ -252,14 +253,14 @@ def connect(node: "Node", *, timeout: float = CONNECT_TIMEOUT) -> "Connection":
         *jumps, last = route(node.ssh)
         for hop in jumps:
             _share(hop, timeout, "-O", "check")  # it may run no commands
-        _share(last, timeout, "true")
+        _share(last, timeout, command=("true",))
     except CpkitError as error:
         error.node = node.name
         raise
     return Connection(node, last)
 
 
-def _share(hop: Hop, timeout: float, *probe: str) -> None:
+def _share(hop: Hop, timeout: float, *probe: str, command: Sequence[str] = ()) -> None:
     """Use the open connection to a server, or open it: sshd and firewalls refuse many new ones."""
     asked = time.monotonic()
     with _OPENING.setdefault(hop.control, threading.Lock()):
@@ -269,7 +270,7 @@ def _share(hop: Hop, timeout: float, *probe: str) -> None:
             if asked < since + pause:  # also without a pause, if it was refused while this one waited
                 raise copy(refusal)
         if hop.control.exists():
-            if not _call(hop, *probe):
+            if not _call(hop, *probe, command=command):
                 return
             _call(hop, "-O", "stop")  # what others have begun over it may end
         hop.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -280,9 +281,9 @@ def _share(hop: Hop, timeout: float, *probe: str) -> None:
             raise
 
 
-def _call(hop: Hop, *words: str) -> int:
+def _call(hop: Hop, *options: str, command: Sequence[str] = ()) -> int:
     """Call ssh for an open connection; never for a new one."""
-    argv = (*hop.ssh("-T", *_options("ControlMaster=no", "ProxyCommand=false")), *words)
+    argv = (*hop.ssh("-T", *options, *_options("ControlMaster=no", "ProxyCommand=false")), *command)
     with Path(os.devnull).open("r+b") as null:
         process = subprocess.Popen(argv, stdin=null, stdout=null, stderr=null, start_new_session=True)
     try:
@@ -458,7 +459,7 @@ class Connection:
 
         near, far = socket.socketpair()
         near.settimeout(timeout)
-        with near, far, self._start("-s", "sftp", stdin=far, stdout=far) as process:
+        with near, far, self._start("sftp", "-s", stdin=far, stdout=far) as process:
             far.close()
             try:
                 client = SFTPClient(cast("Any", _Stream(near)))
@@ -502,9 +503,9 @@ class Connection:
                 near.sendall(data)
 
     @contextmanager
-    def _start(self, *command: str, **streams: Any) -> Iterator[subprocess.Popen[bytes]]:
+    def _start(self, command: str, *options: str, **streams: Any) -> Iterator[subprocess.Popen[bytes]]:
         """Run a command over the connection; when sshd allows no more sessions on it, ssh opens another."""
-        argv = (*self._hop.ssh("-T", *_options("ControlMaster=no", "LogLevel=ERROR")), *command)
+        argv = (*self._hop.ssh("-T", *options, *_options("ControlMaster=no", "LogLevel=ERROR")), command)
         streams = {"stderr": subprocess.DEVNULL} | streams
         with subprocess.Popen(argv, start_new_session=True, **streams) as process:
             self._running.add(process)

@@ -13,6 +13,7 @@ from ruamel.yaml.error import YAMLError
 from cpkit.errors import CpkitError, UsageError
 from cpkit.inventory.load import load_draft, load_inventory
 from cpkit.inventory.spec import Cluster, Role
+from cpkit.inventory.template import literal
 from cpkit.paths import replace_file
 
 _ONLY_ADDRESS = re.compile(r"(\s*[^:]+:\s*\{\s*ansible_host:\s*)[0-9.]+(\s*\}.*\s*)")
@@ -56,7 +57,7 @@ def write_signer(hosts: Path, key: str) -> Path | None:
     if not path.is_file():
         return None
     before = read_text(path)
-    more = f"\n\n# Signs the backups of this cluster.\nbackup_signers: [{key}]\n"
+    more = f"\n\n# Signs the backups of this cluster.\nbackup_signers: {literal([key])}\n"
     replace_file(path, before.rstrip() + more.replace("\n", newline(before)))
     with suppress(CpkitError):
         if load_inventory(hosts).spec.backup_signers == (key,):
@@ -74,7 +75,7 @@ def with_nodes(hosts: Path, nodes: Mapping[str, str], group: Role = "control_pla
     else:
         last = max(_host_lines(hosts, group=group, below=False).values(), key=lambda span: span.stop)
         at, indent = last.stop, _indent(lines[last.start])
-    lines[at:at] = [f"{indent}{name}: {{ansible_host: {address}}}" for name, address in nodes.items()]
+    lines[at:at] = [f"{indent}{literal(name)}: {{ansible_host: {literal(address)}}}" for name, address in nodes.items()]
     return _checked(hosts, lines)
 
 
@@ -98,7 +99,7 @@ def with_address(hosts: Path, name: str, address: str, group: Role = "control_pl
             f"{name} has more variables than its address in {hosts}; cpkit changes no such line",
             hint=f"Write the new address there, then: cpkit node replace {name}",
         )
-    lines[span.start] = f"{found[1]}{address}{found[2]}"
+    lines[span.start] = f"{found[1]}{literal(address)}{found[2]}"
     return _checked(hosts, lines)
 
 

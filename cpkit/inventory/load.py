@@ -518,6 +518,8 @@ def _node(host: Host, problems: list[Problem]) -> Node | None:
         if address:
             text = f"{name} {address!r} is no IPv4 address; set node_address to the one where other nodes reach it"
         problems.append(Problem(host.where(name), text))
+    if found.ansible_host.startswith("-"):  # Ansible passes it to ssh without `--`
+        problems.append(Problem(host.where("ansible_host"), "ansible_host must not start with a dash"))
     if False in (found.ansible_pipelining, found.ansible_ssh_pipelining):
         name = "ansible_ssh_pipelining" if found.ansible_pipelining else "ansible_pipelining"
         text = f"{name} would have Ansible write keys to the disks of nodes; remove it"

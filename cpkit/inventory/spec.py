@@ -123,6 +123,11 @@ def is_address(text: object) -> bool:
         return False
 
 
+def may_be_template(text: str) -> bool:
+    """Whether Ansible might evaluate a string: Jinja's delimiters start with `{`; `#jinja2:` sets others."""
+    return "{" in text or "#" in text
+
+
 def parse_endpoint(text: str) -> tuple[str, int]:
     """HOST or HOST:PORT as its parts; the host is an IPv4 address or a DNS name."""
     if "/" in text:

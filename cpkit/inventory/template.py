@@ -11,10 +11,19 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ruamel.yaml import YAML
+from ruamel.yaml.representer import SafeRepresenter
 
 from cpkit.errors import UsageError
 from cpkit.inventory.load import load_draft, require_odd_control_plane
-from cpkit.inventory.spec import OF_NEW_CLUSTERS, Cluster, ClusterSpec, ConnectionSpec, hosts_schema, variables_schema
+from cpkit.inventory.spec import (
+    OF_NEW_CLUSTERS,
+    Cluster,
+    ClusterSpec,
+    ConnectionSpec,
+    hosts_schema,
+    may_be_template,
+    variables_schema,
+)
 from cpkit.versions import AUTO, version_table
 
 WIDTH = 100
@@ -52,7 +61,7 @@ def hosts_yml(
     """The text of hosts.yml; `inside` has the addresses for other nodes, where SSH needs another one."""
     return f"""\
 # yaml-language-server: $schema=.schema/hosts.json
-# The machines of the cluster {name}; their variables are in group_vars/all.yml.
+# The machines of the cluster {scalar(name)}; their variables are in group_vars/all.yml.
 #
 # ansible_host: {CONNECTION["ansible_host"]}
 # node_address: {CONNECTION["node_address"]}
@@ -77,7 +86,7 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
     parts = [
         f"""\
 # yaml-language-server: $schema=../.schema/variables.json
-# Variables of the cluster {name}. What is commented out shows its default (under SSH, an example).
+# Variables of the cluster {scalar(name)}. What is commented out shows its default (under SSH, an example).
 # Names of your own begin with x_ or ansible_; any other unknown name is refused.
 ---""",
         "# --- SSH ---",
@@ -95,9 +104,26 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
     return "\n\n".join(parts).replace("---\n\n# --- SSH", "---\n# --- SSH") + "\n"
 
 
-def scalar(value: Any) -> str:
-    """Write a value on one line of YAML, as Ansible reads it."""
+class _LiteralRepresenter(SafeRepresenter):
+    def represent_data(self, data: Any) -> Any:
+        # Other strings get no tag, because Ansible reads `!unsafe "3"` as a number.
+        if isinstance(data, str) and may_be_template(data):
+            return self.represent_scalar("!unsafe", data, style='"')
+        return super().represent_data(data)
+
+    def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - each line would number its anchors from 1
+        return True
+
+
+def literal(value: Any) -> str:
+    """Write a value on one line of YAML so that Ansible never evaluates it, keys included."""
+    return scalar(value, _LiteralRepresenter)
+
+
+def scalar(value: Any, representer: type[SafeRepresenter] = SafeRepresenter) -> str:
+    """Write a value on one line of YAML. Templates in it stay templates; `literal` is for text from outside."""
     yaml = YAML(typ="safe", pure=True)
+    yaml.Representer = representer
     yaml.version = "1.1"  # to Ansible, `yes` is a boolean
     yaml.default_flow_style = True
     yaml.width = 1 << 20
@@ -108,9 +134,10 @@ def scalar(value: Any) -> str:
 
 
 def _hosts(machines: Machines, inside: Mapping[str, str]) -> str:
-    also = {name: f", node_address: {scalar(address)}" for name, address in inside.items()}
+    also = {name: f", node_address: {literal(address)}" for name, address in inside.items()}
     lines = [
-        f"        {scalar(name)}: {{ansible_host: {scalar(address)}{also.get(name, '')}}}" for name, address in machines
+        f"        {literal(name)}: {{ansible_host: {literal(address)}{also.get(name, '')}}}"
+        for name, address in machines
     ]
     return "\n".join(["      hosts:", *lines]) if lines else "      hosts: {}"
 
@@ -123,9 +150,11 @@ def _variable(name: str, meaning: str, values: Mapping[str, Any], default: Any, 
 
 def _assignment(name: str, value: Any) -> str:
     """A variable with its value, and a mapping with a line for each key."""
-    if not (isinstance(value, dict) and value):
+    if name in _SUGGESTIONS:  # the user's own SSH settings, which may refer to inventory_dir
         return f"{name}: {scalar(value)}"
-    return "\n".join([f"{name}:", *(f"  {scalar(key)}: {scalar(each)}" for key, each in value.items())])
+    if not (isinstance(value, dict) and value):
+        return f"{name}: {literal(value)}"
+    return "\n".join([f"{name}:", *(f"  {literal(key)}: {literal(item)}" for key, item in value.items())])
 
 
 def _section(variable: str) -> str:

@@ -322,7 +322,7 @@ def ssh_command(layout: Layout, machine: Machine, command: Sequence[str]) -> lis
     argv = ["ssh", "-i", str(lab_dir(layout.name) / KEY_NAME)]
     argv += ["-o", f"UserKnownHostsFile={inventory_dir(layout.name) / 'known_hosts'}"]
     argv += ["-o", "StrictHostKeyChecking=yes", "-o", "IdentitiesOnly=yes", "-o", "ConnectTimeout=5"]
-    argv.append(f"{SSH_USER}@{machine.address}")
+    argv += ["--", f"{SSH_USER}@{machine.address}"]
     if command:
-        argv += ["--", command[0] if len(command) == 1 else shlex.join(command)]
+        argv.append(command[0] if len(command) == 1 else shlex.join(command))
     return argv

@@ -2,7 +2,6 @@
 
 import base64
 import json
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
@@ -16,7 +15,7 @@ from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, Refused
 from cpkit.health.quorum import join
 from cpkit.inventory.spec import Cluster, Node, Role
-from cpkit.inventory.template import scalar
+from cpkit.inventory.template import literal, scalar
 from cpkit.kube import kubectl
 from cpkit.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
@@ -138,8 +137,7 @@ def operator_inventory(cluster: Cluster, host_keys: Mapping[str, str]) -> dict[s
     for name in _local_places(cluster):
         del values[name]
     # Templates are filled in by now; what looks like one is a password, or other text.
-    texts = {name: scalar(value) for name, value in values.items()}
-    texts |= {name: f"!unsafe {texts[name]}" for name, value in values.items() if re.search("{[{%#]", str(value))}
+    texts = {name: literal(value) for name, value in values.items()}
     ssh = {
         "ansible_user": USER,
         "ansible_ssh_private_key_file": "{{ inventory_dir }}/id_ed25519",

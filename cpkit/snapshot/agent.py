@@ -538,7 +538,7 @@ class StaticPods(Services):
 
 
 ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service
-ETCD_CLIENT = re.compile(r"^[^#\n]*--etcd-(ca|cert|key)file=([^'\"\s]+)", re.MULTILINE)
+ETCD_CLIENT = re.compile(r"^[^#\n]*--etcd-(ca|cert|key)file=(/[^'\"\s]+)", re.MULTILINE)
 
 
 def etcd_files(settings: str) -> dict[str, str]:

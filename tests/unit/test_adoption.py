@@ -242,21 +242,20 @@ def test_an_audit_policy_is_kept_whole_and_never_a_template() -> None:
     assert found.values["kube_apiserver_audit_policy"] == policy
     assert "audit-policy-file" not in found.values["kube_apiserver_extra_args"]
     assert len(found.lost) == 1
-    found = settings_of({"cp1": replace(machine, audit_policy=f"{policy}# {{{{ lookup('pipe', 'id') }}}}")}, CLUSTER)
-    assert "kube_apiserver_audit_policy" not in found.values
-    assert found.lost[-1].endswith(", which Ansible would take for a template")
+    policy += "# {{ 1 + 1 }}"
+    found = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
+    request = InitRequest("prod", (("cp1", "10.203.2.11"),), (), "10.203.2.100", found=found.values)
+    assert draft_inventory(request).spec.kube_apiserver_audit_policy == policy
 
 
 def test_values_that_no_inventory_takes_do_not_keep_a_cluster_out() -> None:
-    kubelet = f"{CP1.kubelet}\nrootDir: '{{{{ x }}}}'"
-    machine = replace(given(CP1, "etcd", "--data-dir=/home/my etcd"), kubelet=kubelet)
+    machine = given(CP1, "etcd", "--data-dir=/home/my etcd")
     machine = given(machine, "kube-apiserver", "--emulated-version=1.35", "--odd_name=1")
     found = settings_of({"cp1": machine}, CLUSTER)
     assert found.values["cluster_emulated_version"] == "1.35"
     assert found.lost[1:] == (
         'etcd_data_dir: "/home/my etcd"',
         'kube_apiserver_extra_args: odd_name: "1"',
-        'kubelet_config: rootDir: "{{ x }}", which Ansible would take for a template',
     )
 
 

@@ -79,7 +79,10 @@ def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoptio
     cluster, rows = first.cluster or FoundCluster(()), first.member.members
     external = refusals.external_members(first, cluster)
     unmatched = () if external else refusals.refuse_unmatched(cluster, rows)
-    refuse([*unmatched, *refusals.refuse_addresses(cluster, _services(first))])
+    endpoint = endpoint_of(first, cluster)
+    refuse(
+        [*unmatched, *refusals.refuse_addresses(cluster, _services(first), rows), *refusals.refuse_endpoint(endpoint)]
+    )
     _require_name(name, first, cluster)
     labelled = [each for each in cluster.nodes if each.control_plane or each.name == name]
     nodes = {each.name: each for each in (labelled if external else refusals.control_plane_of(cluster, rows))}
@@ -100,7 +103,7 @@ def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoptio
         draft,
         control_plane=tuple((other, reached[other]) for other in nodes),
         workers=tuple((each.name, each.address) for each in cluster.nodes if each.name not in nodes and _linux(each)),
-        endpoint=endpoint_of(first, cluster),
+        endpoint=endpoint,
         inside=inside,
         found={**connection, **settings.values},
     )

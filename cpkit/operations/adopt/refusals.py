@@ -3,13 +3,13 @@
 import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from ipaddress import ip_address
+from shlex import quote
 
 from cpkit.change.refusals import Refusal, format_refusals
 from cpkit.errors import Refused, Unreachable
 from cpkit.etcd.client import MemberRow
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import is_address, is_member_url
+from cpkit.inventory.spec import is_address, is_member_url, node_name, parse_endpoint
 from cpkit.pki.certificates import certificate_from_pem
 from cpkit.snapshot.adoption import FoundCluster, FoundNode, Machine
 
@@ -111,7 +111,7 @@ def refuse_unmatched(cluster: FoundCluster, members: Sequence[MemberRow]) -> Ite
     for node in cluster.nodes:
         if node.control_plane and not any(_has(node, row) for row in members):
             text = f"the control-plane node {node.name}, {join(node.addresses)}, has no etcd member"
-            yield Refusal("members", text, f"If its machine is gone for good: kubectl delete node {node.name}")
+            yield Refusal("members", text, f"If its machine is gone for good: kubectl delete node {quote(node.name)}")
 
 
 def control_plane_of(cluster: FoundCluster, members: Sequence[MemberRow]) -> tuple[FoundNode, ...]:
@@ -139,14 +139,30 @@ def _has(node: FoundNode, row: MemberRow) -> bool:
     return not {host.strip("[]") for host in row.hosts}.isdisjoint(node.addresses)
 
 
-def refuse_addresses(cluster: FoundCluster, services: str) -> Iterator[Refusal]:
-    """IPv6 that comes first, for which an inventory has no place."""
+def refuse_addresses(cluster: FoundCluster, services: str, members: Sequence[MemberRow] = ()) -> Iterator[Refusal]:
+    """Names and addresses that cannot go into an inventory or to ssh. A kubelet reports its own, and its OS."""
     hint = "An inventory holds IPv4 addresses. A cluster with both families can be adopted if IPv4 comes first."
-    if services and ip_address(services.partition("/")[0]).version != 4:
+    if services and not is_address(services.partition("/")[0]):
         yield Refusal("family", f"its Services have IPv6 addresses first: {services}", hint)
+    with_member = control_plane_of(cluster, members)
     for node in cluster.nodes:
-        if node.system == "linux" and not is_address(node.address):
+        if node.system != "linux" and not node.control_plane and node not in with_member:
+            continue  # it is left out of the inventory
+        if not is_address(node.address):
             yield Refusal("family", f"its first address is not IPv4: {node.address or 'it has none'}", hint, node.name)
+        try:
+            node_name(node.name)
+        except ValueError as error:
+            yield Refusal("name", str(error), "Join the node again under another name, or remove it.")
+
+
+def refuse_endpoint(endpoint: str) -> Iterator[Refusal]:
+    """An endpoint that is not HOST or HOST:PORT."""
+    try:
+        parse_endpoint(endpoint)
+    except ValueError as error:
+        hint = "Check `server` in /etc/kubernetes/admin.conf and controlPlaneEndpoint in the kubeadm-config ConfigMap."
+        yield Refusal("endpoint", f"its endpoint is not valid: {error}", hint)
 
 
 def refuse_external_etcd(name: str, machine: Machine, cluster: FoundCluster) -> Iterator[Refusal]:

@@ -40,7 +40,6 @@ OF_KUBESPRAY = re.compile("name|(peer-)?(cert|key|trusted-ca)-file|etcd-(ca|cert
 KUBELET = {"config", "kubeconfig", "bootstrap-kubeconfig", "container-runtime-endpoint", "pod-infra-container-image"}
 ISSUER = "service-account-issuer"  # the first signs tokens, and an inventory has a variable for the others
 FILE = re.compile("(file|config)$")  # flags that name a file with more settings
-TEMPLATE = re.compile(r"\{[{%#]")  # Ansible would run what such a text says
 REFERENCE = re.compile(r"\{\{ (\w+) \}\}")
 LONGEST = 100  # characters of a value that are shown
 NOTHING: tuple[object, ...] = (None, "", "0", "0s", {}, [])
@@ -58,7 +57,7 @@ def endpoint_of(machine: Machine, cluster: FoundCluster) -> str:
     """HOST or HOST:PORT that clients use: the administrator's, unless that is good on the node alone."""
     found = machine.endpoint.removeprefix("https://").rstrip("/")
     if found.partition(":")[0] in {"127.0.0.1", "localhost", ""}:
-        found = _parse(cluster.kubeadm).get("controlPlaneEndpoint") or machine.address
+        found = str(_parse(cluster.kubeadm).get("controlPlaneEndpoint") or machine.address)
     return found.removesuffix(f":{API_PORT}")
 
 
@@ -84,9 +83,9 @@ def settings_of(machines: Mapping[str, Machine], cluster: FoundCluster) -> Setti
     if cluster.kube_proxy:
         values["kube_proxy_config"].setdefault("mode", "iptables")  # what kube-proxy takes none for
     lost += _without_place(cluster, values)
-    for name, key, why in [*_unfit(values)]:
+    for name, key in _unfit(values):
         value = (values[name] if key else values).pop(key or name)
-        lost.append(f"{name}: {key and f'{key}: '}{json.dumps(value)[:LONGEST]}{why}")
+        lost.append(f"{name}: {key and f'{key}: '}{json.dumps(value)[:LONGEST]}")
     variables = variables_schema()["properties"]
     held = {name: value for name, value in values.items() if value != variables[name].get("default")}
     return Settings({name: value for name, value in held.items() if value not in ([], "")}, tuple(lost))
@@ -104,22 +103,18 @@ def _dns_address(values: Mapping[str, Any]) -> str:
     return str(IPv4Network(values["cluster_service_cidr"])[10])
 
 
-def _unfit(values: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Values that no inventory takes: the variable, the key if only that of a mapping, and why if it does not show."""
-    found: dict[tuple[str, str], str] = {}
+def _unfit(values: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """The values that an inventory would reject: the variable, and the key if only one entry of a mapping is wrong."""
+    rejected: list[tuple[str, str]] = []
     try:
         ClusterSpec.model_validate({"cluster_name": "x", "cluster_endpoint": "x", **values})
     except ValidationError as error:
         for item in error.errors(include_url=False):
             name, *inside = (str(part) for part in item["loc"]) if item["loc"] else ("",)
-            found[name, inside[0] if inside and isinstance(values.get(name), dict) else ""] = ""
-    for name, value in values.items():
-        for key, each in value.items() if isinstance(value, dict) else [("", value)]:
-            if TEMPLATE.search(json.dumps(each)):
-                found[name, key] = ", which Ansible would take for a template"
-    for (name, key), why in found.items():
-        if name in values and (not key or (name, "") not in found):
-            yield name, key, why
+            rejected.append((name, inside[0] if inside and isinstance(values.get(name), dict) else ""))
+    return [
+        (name, key) for name, key in dict.fromkeys(rejected) if name in values and not (key and (name, "") in rejected)
+    ]
 
 
 def _of_cluster(machine: Machine) -> dict[str, Any]:
