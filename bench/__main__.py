@@ -35,7 +35,7 @@ def main() -> None:
     if names:
         results = measure(results, names, options.save)
     if options.write:
-        PAGE.write_text(results.page())
+        PAGE.write_text(results.page(published=True))
     else:
         print(results.page())
     sys.exit(any(results.parts[name].failed for name in names))
@@ -72,7 +72,7 @@ def measure(results: Results, names: Sequence[str], saved: Path | None) -> Resul
                 text = "" if isinstance(error, subprocess.SubprocessError) else str(error).partition("\n")[0]
                 cluster, failed = None, text or type(error).__name__
             about = " ".join((PARTS[name].__doc__ or "").split())
-            part = Part(about, f"{date:%Y-%m-%d %H:%M} UTC", load, tuple(rows), failed)
+            part = Part(about, f"{date:%Y-%m-%d %H:%M} UTC", load, tuple(rows), failed, results.machine["CPU"])
             results = replace(results, parts={**results.parts, name: part})
             if saved:
                 results.save(saved)

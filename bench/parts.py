@@ -62,10 +62,10 @@ done"""
 
 
 def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
-    """Compare `cpkit bootstrap` with a floor: the same binaries, units and files, unpacked on all machines at once.
+    """Compares `cpkit bootstrap` with a lower bound: unpacking the same binaries and files on all hosts at once.
 
-    The floor ends when every API server and every Node is ready. It does without Ansible, checks and new certificates,
-    and starts no kube-proxy, flannel or DNS.
+    The lower bound ends when every API server and node is ready. It skips Ansible, checks, and certificate generation,
+    and does not start kube-proxy, flannel, or DNS. For the absolute time, see [Machines](#machines).
     """
     lab = cluster.lab
     words = ("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
@@ -77,20 +77,29 @@ def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
         floors.append(start_by_hand(described, files))
         fresh_machines(lab.name)
         seconds.append(cpkit(*words)[0])
-    yield Row("`cpkit bootstrap`", mean(seconds), peer="the floor", peer_value=mean(floors), bound=3, of_peer=True)
+    yield Row(
+        "`cpkit bootstrap`",
+        mean(seconds),
+        peer="lower bound",
+        peer_value=mean(floors),
+        bound=3,
+        of_peer=True,
+        ratio_only=True,
+    )
     cluster.wait_until_healthy()
     settle()
-    yield Row("a second run", cpkit(*words)[0], bound=15)
+    yield Row("second run", cpkit(*words)[0], bound=15)
     report = json.loads((lab.runs("bootstrap")[-1] / "report.json").read_text())
     yield Row("changes in the second run", report["changed"], "", bound=0)
 
 
 def measure_kubeadm(folder: Path) -> Iterator[Row]:
-    """Compare a cluster of cpkit's with one of kubeadm's: three control-plane nodes, a worker and a load balancer.
+    """Compares cpkit with kubeadm on a cluster with three control-plane nodes, one worker, and one load balancer.
 
-    kubeadm runs `init` and `join` on machines that have a runtime, its programs and its images, until Nodes and DNS are
-    ready. cpkit installs these and the balancer as well, and checks the result. Then kubeadm's manual is followed
-    without a pause, while clients ask the API. cpkit upgrades etcd and kube-proxy, too.
+    For kubeadm, the bootstrap time covers `init` and `join` until the nodes and DNS are ready, on hosts that already
+    have the runtime, binaries, and images. cpkit also installs those and the load balancer, and verifies the result.
+    Renewals and upgrades follow kubeadm's documented steps without pauses, while clients send API requests. cpkit's
+    upgrade also includes etcd and kube-proxy.
     """
     sizes, newest = Sizes(control_plane=3, balancers=1, workers=1), [*version_table().minors.values()][-1]
     ensure(newest.kubernetes, newest.etcd)  # a download is not part of it
@@ -116,16 +125,19 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
         for (name, options), peer in zip(commands.items(), theirs, strict=True):
             ours = under_load(cpkit, *name.split(), *options, "-i", lab.name, "--yes")
             yield Row(f"`cpkit {name}`", ours.seconds, peer="kubeadm", peer_value=peer.seconds, bound=0.5, of_peer=True)
-            asked = f"kubeadm, of {peer.requests}"
-            yield Row(f"failed requests, of {ours.requests}", len(ours.errors), "", asked, len(peer.errors), bound=0)
-            yield Row("longest gap", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
+            asked = f"kubeadm, out of {peer.requests}"
+            yield Row(
+                f"failed requests, out of {ours.requests}", len(ours.errors), "", asked, len(peer.errors), bound=0
+            )
+            yield Row("longest gap between responses", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
 
 
 def measure_runtime(folder: Path) -> Iterator[Row]:
-    """Give a cluster of the release 908d81f cpkit's container runtime, while clients ask the API and a Service.
+    """Migrates a cluster created by release 908d81f to cpkit's containerd, while clients query the API and a Service.
 
-    It has three control-plane nodes, a worker and a load balancer, and gets all else that has changed since as well.
-    Builds are for machines that reach no release site; they begin with nothing compiled, and have their modules.
+    The cluster has three control-plane nodes, one worker, and one load balancer. The run also applies every other
+    change since that release. The build times matter only without access to the release sites. Builds start with an
+    empty compiler cache and with their Go modules already downloaded.
     """
     earlier, table = install("908d81f", folder / "908d81f"), version_table()
     with own_lab() as lab:
@@ -140,14 +152,14 @@ def measure_runtime(folder: Path) -> Iterator[Row]:
         pods, before = cluster.pods(), cluster.restarts()
         with clients(cluster) as (api, service):
             seconds, _ = cpkit("reconfigure", "-i", lab.name, "--yes")
-        yield Row("`cpkit reconfigure`", seconds, peer="its bootstrap by 908d81f", peer_value=made)
+        yield Row("`cpkit reconfigure`", seconds, peer="bootstrap with 908d81f", peer_value=made)
         runtimes = cluster.kubectl("get", "nodes", "-o", "jsonpath={..containerRuntimeVersion}").split()
         wanted = f"containerd://{table.minor(table.unnamed).containerd}"
         others = len(runtimes) - runtimes.count(wanted)
-        yield Row(f"Nodes with another runtime, of {len(runtimes)}", others, "", bound=0)
+        yield Row(f"nodes not migrated, out of {len(runtimes)}", others, "", bound=0)
         after = cluster.restarts()
         yield Row("restarted containers", sum(after.get(pod, n) - n for pod, n in before.items()), "", bound=0)
-        yield Row("Pods of the Service that were replaced", len(pods.keys() - cluster.pods().keys()), "", bound=0)
+        yield Row("replaced Pods behind the Service", len(pods.keys() - cluster.pods().keys()), "", bound=0)
         yield from failed_requests(api, service)
     with patch.dict(os.environ, GOCACHE=str(folder / "compiled")):
         for target in runtime_targets(table.meant()):
@@ -159,7 +171,10 @@ def measure_runtime(folder: Path) -> Iterator[Row]:
 
 
 def measure_health(cluster: Cluster) -> Iterator[Row]:
-    """Compare `cpkit health`, which reads every machine, with `etcdctl endpoint health`, which asks etcd alone."""
+    """Compares `cpkit health`, which reads every host, with `etcdctl endpoint health`, which queries only etcd.
+
+    For the absolute time, see [Machines](#machines).
+    """
     layout = known_layout(cluster.lab.name)
     etcdctl = ssh_command(layout, layout.machine("cp1"), ["sudo", *ETCDCTL, "endpoint", "health", "--cluster"])
     ours, theirs = [], []
@@ -168,12 +183,12 @@ def measure_health(cluster: Cluster) -> Iterator[Row]:
         began = time.monotonic()
         subprocess.run(etcdctl, capture_output=True, check=True, timeout=60)
         theirs.append(time.monotonic() - began)
-    peer = "`etcdctl endpoint health --cluster` by ssh"
-    yield Row("`cpkit health`", median(ours), peer=peer, peer_value=median(theirs), bound=2)
+    peer = "`etcdctl endpoint health --cluster` over SSH"
+    yield Row("`cpkit health`", median(ours), peer=peer, peer_value=median(theirs), bound=2, ratio_only=True)
 
 
 def measure_memory(cluster: Cluster) -> Iterator[Row]:
-    """Read the resident memory of each service, and the peak of cpkit's own process, without Ansible's."""
+    """Measures the resident memory of each service, and the peak memory of the cpkit process, excluding Ansible."""
     line = RESIDENT.format(units=" ".join((*UNITS["control_plane"], *KUBELET_UNITS)))
     told = cluster.on_each(line, ["cp1", "wk1"])
     for node, where in (("cp1", "a control-plane node"), ("wk1", "a worker")):
@@ -186,7 +201,7 @@ def measure_memory(cluster: Cluster) -> Iterator[Row]:
 
 
 def measure_rotation(cluster: Cluster) -> Iterator[Row]:
-    """Renew all certificates while clients ask the API and a Service, then encrypt Secrets with a new key."""
+    """Renews all certificates while clients query the API and a Service, and then rotates the encryption key."""
     name = cluster.lab.name
     with clients(cluster) as (api, service):
         seconds, _ = cpkit("rotate-certs", "-i", name, "--all", "--yes")
@@ -197,12 +212,12 @@ def measure_rotation(cluster: Cluster) -> Iterator[Row]:
     made = SECRETS / (time.monotonic() - began)
     _, told = cpkit("encryption", "rotate", "-i", name, "--yes", "--no-backup", "--output", "json")
     rate = json.loads(told.splitlines()[-1])["rate"]
-    peer = "the same Secrets created through the API"
+    peer = "creating the same Secrets through the API"
     yield Row("`cpkit encryption rotate`", rate, "Secrets/s", peer=peer, peer_value=made, bound=50)
 
 
 def measure_upgrade(cluster: Cluster) -> Iterator[Row]:
-    """Upgrade Kubernetes and etcd to the newest minor, node by node, while clients ask the API and a Service."""
+    """Upgrades Kubernetes and etcd to the newest minor version, while clients query the API and a Service."""
     newest = [*version_table().minors.values()][-1]
     ensure(newest.kubernetes, newest.etcd)  # a download is not part of it
     words = ("upgrade", "rolling", "-i", cluster.lab.name, "--to", str(newest.kubernetes), "--yes", "--no-backup")
@@ -211,14 +226,14 @@ def measure_upgrade(cluster: Cluster) -> Iterator[Row]:
     steps = json.loads((cluster.lab.runs("upgrade")[-1] / "report.json").read_text())["steps"]
     kubelets = sum(step["seconds"] for step in steps if "kubelet on" in step["step"])
     yield Row("three control-plane nodes", seconds - kubelets, bound=180)
-    yield Row("the kubelets of five Nodes, each drained first", kubelets)
+    yield Row("five kubelets, including drains", kubelets)
     yield from failed_requests(api, service)
 
 
 def measure_backup(cluster: Cluster) -> Iterator[Row]:
-    """Compare backups and restores of a database of 200 MB with etcd's own tools.
+    """Compares backup and restore of a 200 MB database with etcd's own tools.
 
-    These write files on one node, which are neither encrypted nor read back, and start nothing.
+    Those tools only write files on one node. They do not encrypt the data, read it back, or start any service.
     """
     name, folder = cluster.lab.name, cluster.kubeconfig.parent
     key, store = str(folder / "backup.key"), ("--store", str(folder / "backups"))
@@ -237,15 +252,15 @@ def measure_backup(cluster: Cluster) -> Iterator[Row]:
     peer, value = "`etcdutl snapshot restore`", seconds_on_node(cluster, etcdutl)
     _, told = cpkit("backup", "verify", "latest", *store, "--identity", key, "--drill", "--output", "json")
     drill = json.loads(told)[0]["drill"]["seconds"]
-    yield Row("a drill, until its API server is ready", drill, peer=peer, peer_value=value)
+    yield Row("restore drill, until its API server is ready", drill, peer=peer, peer_value=value)
     words = ("restore", "etcd", "latest", "-i", name, *store, "--identity", key, "--confirm", name, "--no-backup")
     yield Row("`cpkit restore etcd`, until the cluster is healthy", cpkit(*words)[0], peer=peer, peer_value=value)
 
 
 def measure_size(folder: Path) -> Iterator[Row]:
-    """Compare a database of 2 GB with one of 200 MB, in a lab of one node.
+    """Compares a 2 GB database with a 200 MB database on a single-node cluster.
 
-    Time may grow as the database does, and memory may not.
+    Time is expected to grow with the database size, while memory use stays constant.
     """
     key, store = str(folder / "size.key"), ("--store", str(folder / "sizes"))
     recipient = cpkit("backup", "key", key)[1].strip()
@@ -276,10 +291,10 @@ def measure_size(folder: Path) -> Iterator[Row]:
 
 
 def measure_machines(folder: Path) -> Iterator[Row]:
-    """Compare a cluster of 60 machines with one of 7: what cpkit needs grows no faster than their number.
+    """Compares a cluster of 60 hosts with a cluster of 7 hosts, which is 8.57 times smaller.
 
-    All machines share the processors with cpkit, so its time has their work in it. Its processor time has Ansible's,
-    and not theirs.
+    All hosts share the CPU with cpkit, so the elapsed time includes their work. The CPU time includes Ansible, but not
+    the hosts.
     """
     found = []
     for sizes in (SIZES, replace(SIZES, workers=MACHINES - 5)):
@@ -295,9 +310,9 @@ def measure_machines(folder: Path) -> Iterator[Row]:
     for name, now in many.items():
         before = few[name]
         for what, unit in (("seconds", "s"), ("processor", "s"), ("memory", "MB")):
-            title = name if what == "seconds" else f"{what} of {name}"
+            title = name if what == "seconds" else f"{'CPU time' if what == 'processor' else what} of {name}"
             ours, theirs = getattr(now, what), getattr(before, what)
-            yield Row(title, ours, unit, peer="7 machines", peer_value=theirs, bound=MACHINES / 7, of_peer=True)
+            yield Row(title, ours, unit, peer="7 hosts", peer_value=theirs, bound=MACHINES / 7, of_peer=True)
 
 
 # In the order in which one cluster goes through them: the last ones leave it larger and newer.
@@ -368,11 +383,11 @@ def clients(cluster: Cluster) -> Iterator[tuple[Load, ServiceRequests]]:
 
 
 def failed_requests(api: Load, service: ServiceRequests) -> Iterator[Row]:
-    yield Row(f"failed requests to the API, of {api.requests}", len(api.failures), "", bound=0)
+    yield Row(f"failed API requests, out of {api.requests}", len(api.failures), "", bound=0)
     dropped = len(api.errors) - len(api.failures)
-    yield Row("besides, requests that timed out or that etcd dropped while its leader changed", dropped, "")
+    yield Row("other requests that timed out or were dropped during an etcd leader change", dropped, "")
     asked = service.answered + service.failed
-    yield Row(f"failed requests to the Service, of {asked}", service.failed, "", bound=0)
+    yield Row(f"failed Service requests, out of {asked}", service.failed, "", bound=0)
 
 
 def seconds_on_node(cluster: Cluster, line: str) -> float:

@@ -1,20 +1,21 @@
 """What was measured, and the page that shows it."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 INTRO = """\
 # Benchmarks
 
-Written by `python -m bench --write`; `make bench` prints the same.
+`make bench` runs these benchmarks, and `python -m bench --write` updates this page.
 
-Unless a part says otherwise, the lab has three control-plane nodes, two load balancers and two workers. They are \
-containers that share one machine with cpkit and with whatever else runs there, so ratios say more \
-than seconds: both sides were measured in the same run.
+Unless a section says otherwise, the lab has three control-plane nodes, two load balancers, and two workers. They are \
+containers that share one host with cpkit and any other load, so the ratios are more meaningful than the absolute \
+times. Each ratio is the result divided by a baseline from the same run. Each section states its processor; do not \
+compare times between different processors.
 """
-HEAD = "| what | measured | compared with | bound |\n| --- | --- | --- | --- |"
+COLUMNS = ("Measurement", "Result", "Baseline", "Ratio")
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,7 @@ class Row:
     peer_value: float = 0.0
     bound: float | None = None
     of_peer: bool = False  # the bound is for value / peer_value
+    ratio_only: bool = False  # another part has the absolute figure, so the published page omits it
 
     @property
     def met(self) -> bool:
@@ -40,17 +42,25 @@ class Row:
     def is_rate(self) -> bool:
         return self.unit.endswith("/s")
 
+    @property
+    def target(self) -> str:
+        if self.bound is None:
+            return ""
+        unit = "times the baseline" if self.of_peer else self.unit
+        target = f"at {'least' if self.is_rate else 'most'} {self.bound:.3g} {unit}".rstrip()
+        return target if self.met else f"**not met:** {target}"
+
+    def format(self, *, published: bool) -> str:
+        """Format a table row. The published page leaves out the internal targets."""
+        result = f"{_number(self.value)} {self.unit}".rstrip()
+        baseline = f"{self.peer}: {_number(self.peer_value)} {self.unit}".rstrip() if self.peer else ""
+        if published and self.ratio_only:
+            result, baseline = "", self.peer
+        ratio = f"{self.value / self.peer_value:.2f}" if self.peer_value else ""
+        return _table_row([self.what, result, baseline, ratio, *([] if published else [self.target])])
+
     def __str__(self) -> str:
-        compared = bound = ""
-        if self.peer:
-            ratio = f"; {self.value / self.peer_value:.2f} times that" if self.peer_value else ""
-            compared = f"{self.peer}: {_number(self.peer_value)} {self.unit}".rstrip() + ratio
-        if self.bound is not None:
-            unit = "times that" if self.of_peer else self.unit
-            bound = f"at {'least' if self.is_rate else 'most'} {self.bound:.3g} {unit}".rstrip()
-            bound = bound if self.met else f"**not met:** {bound}"
-        measured = f"{_number(self.value)} {self.unit}".rstrip()
-        return f"| {self.what} | {measured} | {compared} | {bound} |"
+        return self.format(published=False)
 
 
 @dataclass(frozen=True)
@@ -62,11 +72,14 @@ class Part:
     load: float  # of the machine, before
     rows: tuple[Row, ...]
     failed: str = ""
+    cpu: str = "an unrecorded processor"
 
-    def __str__(self) -> str:
-        table = "\n".join([HEAD, *map(str, self.rows)]) if self.rows else ""
+    def format(self, *, published: bool) -> str:
+        columns = [*COLUMNS, *([] if published else ["Target"])]
+        rows = [row.format(published=published) for row in self.rows]
+        table = "\n".join([_table_row(columns), _table_row(["---"] * len(columns)), *rows]) if rows else ""
         failed = f"**Failed:** {self.failed}" if self.failed else ""
-        when = f"Measured {self.date}, with a load of {self.load:.1f} before."
+        when = f"Measured {self.date} on {self.cpu}. Load average before the run: {self.load:.1f}."
         return "\n\n".join(text for text in (self.about, table, failed, when) if text)
 
 
@@ -80,10 +93,10 @@ class Results:
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
-    def page(self) -> str:
-        parts = [f"## {name.capitalize()}\n\n{part}\n" for name, part in self.parts.items()]
+    def page(self, *, published: bool = False) -> str:
+        parts = [f"## {name.capitalize()}\n\n{part.format(published=published)}\n" for name, part in self.parts.items()]
         machine = "\n".join(f"- {name}: {value}" for name, value in self.machine.items())
-        return "\n".join([INTRO, *parts, f"## The machine\n\n{machine}\n"])
+        return "\n".join([INTRO, *parts, f"## Test environment\n\n{machine}\n"])
 
 
 def read_results(path: Path) -> Results:
@@ -93,6 +106,10 @@ def read_results(path: Path) -> Results:
         name: Part(**part | {"rows": tuple(Row(**row) for row in part["rows"])}) for name, part in body["parts"].items()
     }
     return Results(body["machine"], parts)
+
+
+def _table_row(cells: Sequence[str]) -> str:
+    return f"| {' | '.join(cells)} |"
 
 
 def _number(value: float) -> str:

@@ -26,5 +26,13 @@ def test_saved_results_make_the_same_page(tmp_path: Path) -> None:
     results = Results({"CPU": "2 x any"}, parts)
     results.save(tmp_path / "results.json")
     assert read_results(tmp_path / "results.json") == results
-    assert "| `cpkit health` | 1.20 s | etcdctl: 0.25 s; 4.80 times that | at most 2 s |" in results.page()
+    assert "| `cpkit health` | 1.20 s | etcdctl: 0.25 s | 4.80 | at most 2 s |" in results.page()
     assert "**Failed:** no space left" in results.page()
+
+
+def test_the_published_page_has_every_ratio_and_no_targets():
+    slow = Row("slow", 30, peer="kubeadm", peer_value=10, bound=0.5, of_peer=True)
+    repeated = Row("repeated", 77, peer="etcdctl", peer_value=11, ratio_only=True)
+    page = Results({}, {"part": Part("", "today", 1.0, (slow, repeated), cpu="2 x any")}).page(published=True)
+    assert "| slow | 30 s | kubeadm: 10 s | 3.00 |\n| repeated |  | etcdctl | 7.00 |\n" in page
+    assert "2 x any" in page
