@@ -7,6 +7,8 @@
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
 # make versions   which versions are newer than those in cpkit/versions.yml; needs Go
 # make pictures   draws docs/health.svg again
+# make generate   regenerate the reference pages in docs/reference
+# make docs   build the documentation site in dist/site
 # make clean  take the labs down and remove what make built
 
 # The first that runs and is new enough: a version manager's shim may be on PATH and name an interpreter that is not there.
@@ -96,6 +98,21 @@ versions: $(VENV)/.installed
 
 pictures: $(VENV)/.installed
 	$(BIN)/python -m scripts.pictures
+
+.PHONY: generate docs
+
+generate: $(VENV)/.installed
+	$(BIN)/python -m scripts.reference
+
+$(VENV)/.docs-installed: $(VENV)/.installed
+	$(BIN)/python -m pip install --quiet --group docs
+	@touch $@
+
+docs: $(VENV)/.docs-installed
+	rm -rf dist/site-source
+	mkdir -p dist/site-source
+	cp -R README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md docs dist/site-source
+	$(BIN)/mkdocs build
 
 bench: upgrade-artifacts
 	$(BIN)/python -m bench

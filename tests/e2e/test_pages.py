@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 from cpkit.errors import Exit
 from cpkit.kube import default_kubeconfig_path
 from cpkit.lab.layout import known_layout
-from tests.contract.test_docs import PAGES, ROOT, blocks_of, commands_of
+from tests.contract.test_docs import COMMAND_REFERENCE, PAGES, ROOT, blocks_of, commands_of
 from tests.e2e.lab import TIMEOUT, Lab, LabFactory
 
 pytestmark = pytest.mark.long(minutes=16)
@@ -28,7 +28,8 @@ NEEDS_MORE = re.compile(
 )
 OF_LABS = ("ansible_ssh", "kubelet_config", "kube_proxy_config")
 CHANGES = re.compile(r"(node|reconfigure|reset|restore|rotate-certs|upgrade rolling) ")
-OF_PAGES = {" ".join(words) for page in PAGES[1:] for words in commands_of(page.read_text(), spans=False)}
+GUIDES = [page for page in PAGES if page.is_relative_to(ROOT / "docs") and page != COMMAND_REFERENCE]
+OF_PAGES = {" ".join(words) for page in GUIDES for words in commands_of(page.read_text(), spans=False)}
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,7 @@ def reader(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> It
 def lines_of(title: str) -> list[str]:
     """The commands in a section of the README."""
     section = PAGES[0].read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    assert section, title
     return "".join(blocks_of(section)).replace("\\\n", " ").splitlines()
 
 
@@ -84,7 +86,7 @@ def test_from_the_clone_to_a_proven_backup(reader: Reader) -> None:
     began, yaml = time.monotonic(), YAML()
     subprocess.run(["git", "clone", "--quiet", ROOT, reader.home / "clone"], check=True)
     of_lab = yaml.load(reader.lab.inventory / "group_vars/all.yml")
-    for line in lines_of("Install it"):
+    for line in lines_of("Create a cluster"):
         reader.type(line)
         if line.startswith("cpkit init"):  # in the place of the reader's ~/.ssh, and for machines that are containers
             with (reader.home / "clone/inventories" / reader.name / "group_vars/all.yml").open("a") as file:
@@ -100,9 +102,13 @@ def test_a_command_of_the_pages_runs_or_shows_its_plan(reader: Reader, line: str
     assert reader.type(f"cpkit {line} --dry-run" if CHANGES.match(line) else f"cpkit {line}")
 
 
+def test_the_quorum_example_runs(reader: Reader) -> None:
+    assert "3 of 3" in reader.type("python docs/examples/check_quorum.py prod")
+
+
 def test_what_is_broken_is_mended(reader: Reader) -> None:
     """Nothing has expired here. The upgrade, which takes longest, is left to the journey."""
-    for line in (each for each in lines_of("Something is broken") if "--recover-expired" not in each):
+    for line in (each for each in lines_of("Maintain and repair it") if "--recover-expired" not in each):
         if "replace cp3" in line.replace(" -i prod", ""):
             reader.lab.power_off("cp3")
         reader.type(
