@@ -1,4 +1,4 @@
-# For a Prometheus in the cluster, whose service account has the role cpkit:metrics-reader.
+# For an in-cluster Prometheus whose service account is bound to the cpkit:metrics-reader ClusterRole.
 global: {scrape_interval: 30s, evaluation_interval: 30s}
 rule_files: [alerts.yml]
 scrape_configs:
@@ -41,7 +41,7 @@ scrape_configs:
     metrics_path: /metrics/kube-scheduler
     relabel_configs: *relay
 
-  # Each control-plane node tells of all balancers, so take the `max by (balancer)`.
+  # Each control-plane node reports every load balancer, so aggregate with `max by (balancer)`.
   - job_name: balancers
     <<: *nodes
     kubernetes_sd_configs: *control-plane
