@@ -38,7 +38,11 @@ def restore_in_progress(facts: Facts) -> RestoreInProgress | None:
     marker = next(iter(begun.values()))
     if any(each.restore != marker.restore for each in begun.values()):
         found = join(f"{name} from {each.backup}" for name, each in begun.items())
-        raise Refused(f"several restores are in progress: {found}", hint="They exclude one another; ask for help.")
+        hint = (
+            "Return every node to its old data by hand, then start one restore.\n"
+            '  See "Roll back by hand" in docs/runbooks/restore.md.'
+        )
+        raise Refused(f"several restores are in progress: {found}", hint=hint)
     same = {name: each for name, each in markers.items() if each.restore == marker.restore}
     stages = {name: same[name].stage if name in same else "" for name in facts}
     aside = tuple(f"{name}:{each.aside}" for name, each in same.items() if each.aside)

@@ -12,9 +12,10 @@ from cpkit.etcd.client import MemberClient
 from cpkit.health.quorum import is_starting
 from cpkit.inventory.spec import Cluster
 from cpkit.snapshot import etcd
-from cpkit.snapshot.collect import RestoreFacts, run_program
+from cpkit.snapshot.collect import read_node_restore_facts
 from cpkit.snapshot.model import Snapshot, Unit
 from cpkit.ssh import Connection, connect
+from cpkit.systemd import quote
 
 UNIT, COPY = "cpkit-read-etcd", "/var/lib/cpkit/read-etcd"
 OWN_PROGRAM, SENT_PROGRAM = "/opt/cpkit/etcd/current/etcd", f"{COPY}.program"
@@ -56,10 +57,13 @@ def open_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterato
     The member itself rests only while it is copied. A transient unit does all this, and cleans up even if this process
     dies.
     """
-    data_dir = cluster.spec.etcd_data_dir
-    facts = run_program(
-        connection, "agent.py", RestoreFacts, timeout=CALL_TIMEOUT, section="restore", data_dir=data_dir, paths=()
-    )
+    facts = read_node_restore_facts(connection, cluster)
+    storage = facts.storage
+    if storage.problem:  # a guess could back up stale data
+        hint = "Give etcd a --data-dir on a hostPath volume, or copy member/snap/db from its data directory by hand."
+        raise Refused(f"cannot find etcd's data: {storage.problem}", node=connection.node.name, hint=hint)
+    copies = [f"{quote(f'{storage.data_dir}/member')} {COPY}"]
+    copies += [f"{quote(f'{storage.wal_dir}/.')} {COPY}/member/wal"] if storage.wal_dir else []
     needed, free = facts.data_size + SPARE_DISK, facts.snapshot_disk.free
     if free < needed:
         text = f"none of its members serves, and a copy of the data needs {needed >> 20} MiB: {free >> 20} are free"
@@ -75,7 +79,7 @@ def open_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterato
         *rest,
         f"rm -rf {COPY}",
         f"mkdir --mode=700 {COPY}",
-        f"cp --archive --reflink=auto {data_dir}/member {COPY}",
+        *(f"cp --archive --reflink=auto {paths}" for paths in copies),
         *resume,
     ]
     properties = {

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, most_common, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
-from cpkit.health.remedies import remedies
+from cpkit.health.remedies import MOVE_DUPLICATE, remedies
 from cpkit.snapshot.model import Host, IssuerAnswer, Lease, Snapshot
 
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
@@ -235,6 +235,16 @@ def healthy(seen: NodeSeen) -> Iterator[Verdict]:
         else:
             text = f"{name}: {probe.error or f'HTTP {probe.status}'}"
             yield fail(text, logs, about=name)
+
+
+@node_check("node.manifests")
+def manifests(seen: NodeSeen) -> Iterator[Verdict]:
+    """Each static Pod of the control plane has one manifest; a second one blocks restores and upgrades."""
+    for path, component in seen.host.duplicate_manifests.items():
+        yield warn(f"{path} also defines the {component} Pod", MOVE_DUPLICATE, about=path)
+    if not seen.host.duplicate_manifests:
+        static = seen.snapshot.plan.layout != "cpkit"
+        yield ok("no duplicate static Pod manifests" if static else "the control plane does not use static Pods")
 
 
 @node_check("controllers.signer")

@@ -5,6 +5,7 @@ from shlex import quote
 from cpkit.etcd.client import MemberRow
 from cpkit.pki.authorities import PKI
 from cpkit.snapshot.agent import KUBELET_PKI
+from cpkit.snapshot.manifests import MANIFESTS
 from cpkit.snapshot.model import Snapshot
 
 
@@ -59,7 +60,10 @@ class Remedies:
         return f"cpkit node replace {node}{' --abandon-data' if abandon_data else ''}"
 
 
-MANIFESTS = "/etc/kubernetes/manifests"
+MOVE_DUPLICATE = (
+    f"Move the file out of {MANIFESTS}: the kubelet runs every file there whose name does not start\n"
+    "  with a dot. If it is the component's only manifest, rename it to COMPONENT.yaml instead."
+)
 ETCDCTL = (
     f"etcdctl --cacert {PKI}/etcd/ca.crt --cert {PKI}/etcd/healthcheck-client.crt "
     f"--key {PKI}/etcd/healthcheck-client.key"

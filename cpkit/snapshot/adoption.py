@@ -9,10 +9,12 @@ from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
 from cpkit.inventory.spec import ExternalMember, Node, is_member_url
 from cpkit.snapshot.collect import run_program
+from cpkit.snapshot.drift import Difference, KubeadmConfig, Rewrite, compare, render_files
 from cpkit.snapshot.etcd import PKI, open_member
+from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import connect, fan_out, first_answer
 
-READ_TIMEOUT = 60.0  # seconds; kubeadm alone may take 20
+READ_TIMEOUT = 60.0  # seconds
 CALL_TIMEOUT = 5.0
 
 
@@ -68,14 +70,6 @@ class FoundCluster:
 
 
 @dataclass(frozen=True)
-class Difference:
-    """What `kubeadm upgrade diff` shows, or why it shows nothing."""
-
-    text: str = ""
-    error: str = ""
-
-
-@dataclass(frozen=True)
 class Member:
     """A node's etcd member, and the members that it knows."""
 
@@ -104,7 +98,10 @@ class Machine:
     version: str = ""
     api_error: str = ""
     cluster: FoundCluster | None = None
-    difference: Difference = Difference(error="not asked")
+    config: KubeadmConfig | None = None
+    data_dir: str = ""  # etcd's, on the host, if it runs as a static Pod
+    duplicate_manifests: tuple[str, ...] = ()
+    difference: Difference = Difference(error="not asked")  # noqa: RUF009 - frozen
     member: Member = Member(error="not asked")
 
     def process(self, name: str) -> Process | None:
@@ -139,6 +136,15 @@ def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
     """Read one machine, and with `whole` what its API server says of the cluster."""
     with connect(node) as connection:
         machine = run_program(connection, "kubeadm.py", Machine, timeout=READ_TIMEOUT, whole=whole)
+        if machine.config:
+            manifests = read_manifests(connection, timeout=READ_TIMEOUT)
+            rendering = render_files(connection, machine.config, Rewrite(), manifests.text("kube-apiserver"))
+            machine = replace(
+                machine,
+                data_dir=manifests.etcd.data_dir,
+                duplicate_manifests=tuple(manifests.duplicates),
+                difference=compare(rendering, machine.config),
+            )
     etcd = machine.process("etcd")
     external = [ExternalMember(url, url, (node,)) for url in machine.etcd_servers if is_member_url(url)]
     ways: Sequence[Node | ExternalMember] = [node] if etcd and (etcd.pod or machine.host_etcd) else external
@@ -146,6 +152,20 @@ def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
         return replace(machine, member=first_answer(ways, _read_member)) if ways else machine
     except CpkitError as error:
         return replace(machine, member=Member(error=error.message))
+
+
+def read_kubeadm_config(nodes: Sequence[Node]) -> KubeadmConfig:
+    """Read kubeadm's ConfigMaps through the first of these control-plane nodes whose API server answers."""
+
+    def read(node: Node) -> KubeadmConfig:
+        with connect(node) as connection:
+            machine = run_program(connection, "kubeadm.py", Machine, timeout=READ_TIMEOUT, whole=False)
+        if not machine.config:
+            reason = machine.api_error or "kube-apiserver is not running"
+            raise CpkitError(f"cannot read kubeadm's ConfigMaps: {reason}", node=node.name)
+        return machine.config
+
+    return first_answer(nodes, read)
 
 
 def _read_member(member: Node | ExternalMember) -> Member:
@@ -165,7 +185,7 @@ def read_control_plane(nodes: Sequence[Node]) -> dict[str, Machine]:
 
 @dataclass(frozen=True)
 class Undone:
-    """What kubeadm's next upgrade would change in a manifest, as `kubeadm upgrade diff` shows it."""
+    """What kubeadm's next upgrade would change in a manifest or in the kubelet's configuration."""
 
     manifest: str
     nodes: tuple[str, ...]
@@ -174,9 +194,14 @@ class Undone:
 
 def undone_by_upgrade(machines: Mapping[str, Machine]) -> tuple[Undone, ...]:
     """The changes that kubeadm's next upgrade would make, with all nodes that have the same."""
+    return undone_in({name: machine.difference for name, machine in machines.items()})
+
+
+def undone_in(differences: Mapping[str, Difference]) -> tuple[Undone, ...]:
+    """Split the differences of nodes by file, and group the nodes that have the same."""
     found: dict[tuple[str, str], list[str]] = {}
-    for name, machine in machines.items():
-        _, *parts = re.split(r"^--- (/\S+)\n\+{3} .*\n", machine.difference.text, flags=re.MULTILINE)
+    for name, difference in differences.items():
+        _, *parts = re.split(r"^--- (/\S+)\n\+{3} .*\n", difference.text, flags=re.MULTILINE)
         for path, changes in zip(parts[::2], parts[1::2], strict=True):
             found.setdefault((path, changes), []).append(name)
     return tuple(

@@ -48,6 +48,7 @@ PARTIAL_CHAIN = 0x80000  # OpenSSL's flag to trust an intermediate CA by itself,
 LARGEST_ANSWER = 128 << 20  # bytes; anybody may serve a port here whose service is down
 # Certificates and keys go by the paths that kubeadm gives them. This has those that the node keeps elsewhere.
 MOVED: dict[str, str] = {}
+HOST_PATHS: dict[str, str] = {}  # files that static Pods mount from a different path on the host
 
 
 def place(usual: str | Path) -> Path:
@@ -534,14 +535,15 @@ class StaticPods(Services):
 
     def moved(self) -> dict[str, str]:
         """Tell where the certificates and keys are of an etcd that kubeadm has not installed."""
-        return etcd_files(read_text(ETCD_SETTINGS) + "\n" + read_text(self.definition("kube-apiserver")))
+        return etcd_files(read_text(ETCD_SETTINGS) + "\n" + read_text(self.definition("kube-apiserver")), HOST_PATHS)
 
 
 ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service
 ETCD_CLIENT = re.compile(r"^[^#\n]*--etcd-(ca|cert|key)file=(/[^'\"\s]+)", re.MULTILINE)
+PKI_FILE = re.compile(rf"{PKI}/.+\.(crt|key|pub)")
 
 
-def etcd_files(settings: str) -> dict[str, str]:
+def etcd_files(settings: str, host_paths: Mapping[str, str]) -> dict[str, str]:
     """Tell by the settings of etcd's service and of the API server which certificates and keys are elsewhere."""
     given = dict(re.findall(r"^(ETCD\w+)=['\"]?(/[^'\"\s]+)", settings, re.MULTILINE))
     authority, server = given.get("ETCD_TRUSTED_CA_FILE", ""), (given.get("ETCD_CERT_FILE"), given.get("ETCD_KEY_FILE"))
@@ -555,7 +557,8 @@ def etcd_files(settings: str) -> dict[str, str]:
     files = {f"{PKI}/etcd/{name}.crt": certificate for name, (certificate, _) in pairs.items()}
     files.update({f"{PKI}/etcd/{name}.key": key for name, (_, key) in pairs.items()})
     flags = {"ca": "etcd/ca.crt", "cert": "apiserver-etcd-client.crt", "key": "apiserver-etcd-client.key"}
-    files.update({f"{PKI}/{flags[kind]}": path for kind, path in ETCD_CLIENT.findall(settings)})
+    files.update({f"{PKI}/{flags[kind]}": host_paths.get(path, path) for kind, path in ETCD_CLIENT.findall(settings)})
+    files.update({path: on_host for path, on_host in host_paths.items() if PKI_FILE.fullmatch(path)})
     return {usual: path for usual, path in files.items() if path and path != usual}
 
 
@@ -661,8 +664,9 @@ def emulated_version(path: str) -> str:
 
 def missing_signing_key(unit: str) -> str:
     """Return the key kube-controller-manager is to sign with, if it is not there."""
-    key = SIGNING_KEY.search(unit)
-    return key.group(1) if key and not NO_SIGNER.search(unit) and not Path(key.group(1)).exists() else ""
+    flag = SIGNING_KEY.search(unit)
+    key = HOST_PATHS.get(flag.group(1), flag.group(1)) if flag and not NO_SIGNER.search(unit) else ""
+    return key if key and not Path(key).exists() else ""
 
 
 def flags(command_line: bytes) -> dict[str, str]:
@@ -1137,6 +1141,8 @@ def health(
     layout: str = "cpkit",
     member: bool = True,
     issuers: Iterable[list[str]] = (),
+    wal_dir: str = "",
+    host_paths: Mapping[str, str] | None = None,
 ) -> Facts:
     """Read what health judges, for so many seconds; what fails or is late is named in `missing`.
 
@@ -1144,6 +1150,7 @@ def health(
     """
     began, elsewhere = time.time(), set() if member else {2379, PEERS}
     runs = LAYOUTS[layout](address)
+    HOST_PATHS.update(host_paths or {})
     MOVED.update(runs.moved() if role == "control_plane" else {})
     tasks: dict[tuple[str, str], Callable[[], Any]] = {
         ("services", ""): partial(services, role, runs, member),
@@ -1180,7 +1187,8 @@ def health(
         tasks["kept", ""] = Path(STATE, "previous").is_dir
         tasks["kept_encryption", ""] = Path(STATE, "previous-encryption").is_dir
         tasks["disk", ""] = partial(disk, data_dir)
-        tasks["etcd_data", ""] = lambda: any(Path(data_dir).glob("member/wal/*.wal"))  # etcd's own criterion
+        wal = Path(wal_dir or f"{data_dir}/member/wal")
+        tasks["etcd_data", ""] = lambda: any(wal.glob("*.wal"))  # etcd's own criterion
         tasks["etcd_forgot", ""] = lambda: lacks_entries(runs.etcd_log())
         tasks["etcd_lost_address", ""] = partial(lost_address, runs.definition("etcd"))
         for name, (port, client, asked) in SERVERS.items():
@@ -1339,7 +1347,20 @@ def preflight(
     }
 
 
-def restore(data_dir: str, paths: list[str], layout: str = "cpkit") -> Facts:
+def other_database(data_dir: Path) -> str:
+    """Return the database that the running etcd has open, if it is not the one in this directory."""
+    expected = data_dir / "member/snap/db"
+    for descriptor in Path(f"/proc/{host_processes().get('etcd', 0)}/fd").glob("*"):
+        with suppress(OSError):  # it may have been closed
+            path = str(descriptor.readlink())
+            if path.endswith("/member/snap/db") and not (expected.exists() and descriptor.samefile(expected)):
+                return path
+    return ""
+
+
+def restore(
+    data_dir: str, paths: list[str], layout: str = "cpkit", host_paths: Mapping[str, str] | None = None
+) -> Facts:
     """Read what a restore needs to know before it begins; of keys, no more than digests."""
     folder = Path(data_dir).resolve()
     size = 0
@@ -1354,12 +1375,15 @@ def restore(data_dir: str, paths: list[str], layout: str = "cpkit") -> Facts:
         and version_in(os.path.realpath(f"{OPT}/kube-apiserver/current")),
     }
     if layout == "kubeadm":
+        HOST_PATHS.update(host_paths or {})
+        MOVED.update(etcd_files("", HOST_PATHS))
         names = {"etcdutl": "etcd", "kubernetes": "kube-apiserver"}
         own = {key: StaticPods("").component(name, 0)["selected"] for key, name in names.items()}
     return {
         "marker": json.loads(read_text(f"{STATE}/restore.json") or "null"),
         "cluster": cluster_marker()["name"],
-        "digests": {path: sha256(Path(path).read_bytes()) if Path(path).exists() else "" for path in paths},
+        "digests": {path: sha256(place(path).read_bytes()) if place(path).exists() else "" for path in paths},
+        "other_database": other_database(folder),
         "member": (folder / "member").is_dir(),
         "data_size": size,
         "data_disk": disk(str(folder if folder.is_mount() else folder.parent)),

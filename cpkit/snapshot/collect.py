@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
@@ -25,6 +25,7 @@ from cpkit.inventory.spec import Cluster, Endpoint, ExternalMember, Node
 from cpkit.pki.authorities import CA_KEYS, CLUSTER_CA, ENCRYPTION
 from cpkit.pki.certificates import is_issued_by, profile_of, sans_of
 from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials, member_client, open_member
+from cpkit.snapshot.manifests import EtcdStorage, Manifests, read_manifests
 from cpkit.snapshot.model import (
     Certificate,
     Disk,
@@ -51,9 +52,16 @@ class PythonMissing(CpkitError):
     """The node has no python3, or one that is too old."""
 
 
-def run_program(connection: Connection, name: str, answer: type[T], *, timeout: float, **arguments: Any) -> T:
-    """Run agent.py or measure.py as root on a node, and parse the JSON that it prints."""
+def run_program(
+    connection: Connection, name: str, answer: type[T], *, timeout: float, private: str = "", **arguments: Any
+) -> T:
+    """Run one of the scripts in this directory as root on a node, and parse the JSON that it prints.
+
+    `private` becomes its second argument by way of stdin, so that neither ps nor sudo's log shows it.
+    """
     text = Path(__file__).with_name(name).read_bytes()
+    if private:
+        text = f"import sys; sys.argv.append({private!a}); exec({text!r})".encode()
     argv = ["python3", "-IS", "-", json.dumps(arguments)]
     done = connection.run(argv, stdin=text, sudo=True, timeout=timeout, limit=LARGEST_REPORT)
     node = connection.node.name
@@ -247,9 +255,17 @@ def issuers_to_ask(cluster: Cluster) -> list[tuple[str, str, str]]:
     return [(each.url, each.discovery, each.authority) for each in cluster.spec.login_issuers]
 
 
+def _read_static_pods(connection: Connection, cluster: Cluster, timeout: float) -> Manifests:
+    """The manifests of a node whose control plane runs as static Pods; only they say where its files are."""
+    static = cluster.spec.cluster_layout != "cpkit" and connection.node.role == "control_plane"
+    return read_manifests(connection, timeout=timeout) if static else Manifests()
+
+
 def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
-    node, sent = connection.node, time.time()
+    node = connection.node
     try:
+        manifests = _read_static_pods(connection, reading.cluster, reading.left)
+        sent = time.time()
         report = run_program(
             connection,
             "agent.py",
@@ -259,7 +275,9 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
             role=node.role,
             address=node.address,
             peers={peer.name: peer.address for peer in reading.cluster.control_plane if peer.name != node.name},
-            data_dir=reading.cluster.spec.etcd_data_dir,
+            data_dir=manifests.etcd.data_dir or reading.cluster.spec.etcd_data_dir,
+            wal_dir=manifests.etcd.wal_dir,
+            host_paths=manifests.host_paths,
             endpoint=(reading.cluster.endpoint.host, reading.cluster.endpoint.port),
             dns=[reading.cluster.dns_address, f"kubernetes.default.svc.{reading.cluster.spec.cluster_dns_domain}"],
             seconds=max(1.0, reading.left - ANSWER_TIME),
@@ -273,7 +291,7 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
         name=node.name,
         role=node.role,
         address=node.address,
-        host=report.host,
+        host=replace(report.host, duplicate_manifests=manifests.duplicates),
         certificates=parse_certificates(report.certificates),
         served=_parse_served_certificates(report.served),
         clock=clock_offset(report.clock, sent, time.time()),
@@ -369,6 +387,7 @@ class RestoreMarker:
     stage: str = ""
     aside: str = ""  # where the old data is
     revision: int = 0  # that the restored data has
+    rejected: bool = False  # the restored data failed its check and no API server has used it
 
     @property
     def under_way(self) -> bool:
@@ -389,6 +408,9 @@ class RestoreFacts:
     marker: RestoreMarker | None = None
     cluster: str = ""  # the cluster it belongs to by its own account
     digests: Mapping[str, str] = field(default_factory=dict)  # path -> SHA-256, empty for a file that is not there
+    storage: EtcdStorage = field(default_factory=EtcdStorage)
+    other_database: str = ""  # what the running etcd has open, if that is not in the data directory
+    duplicate_manifests: Mapping[str, str] = field(default_factory=dict)  # path -> component
     member: bool = False  # whether etcd has data here
     data_size: int = 0
     data_disk: Disk = field(default_factory=Disk)
@@ -403,16 +425,33 @@ class RestoreFacts:
         return not (self.error or (self.etcdutl and self.kubernetes and files))
 
 
-def read_restore_facts(cluster: Cluster, paths: tuple[str, ...]) -> dict[str, RestoreFacts]:
-    """Read what a restore needs to know of every control-plane node, with the digests of these files."""
+def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tuple[str, ...] = ()) -> RestoreFacts:
+    """Read where one node keeps etcd's data, its state, and the digests of these files."""
     layout = cluster.spec.cluster_layout
     if layout == "kubeadm":  # whose API servers have their encryption keys anywhere
         paths = tuple(path for path in paths if path != ENCRYPTION)
-    arguments = {"section": "restore", "data_dir": cluster.spec.etcd_data_dir, "paths": paths, "layout": layout}
+    manifests = _read_static_pods(connection, cluster, RESTORE_READ_TIMEOUT)
+    storage = replace(manifests.etcd, data_dir=manifests.etcd.data_dir or cluster.spec.etcd_data_dir)
+    facts = run_program(
+        connection,
+        "agent.py",
+        RestoreFacts,
+        timeout=RESTORE_READ_TIMEOUT,
+        section="restore",
+        data_dir=storage.data_dir,
+        paths=paths,
+        layout=layout,
+        host_paths=manifests.host_paths,
+    )
+    return replace(facts, storage=storage, duplicate_manifests=manifests.duplicates)
+
+
+def read_restore_facts(cluster: Cluster, paths: tuple[str, ...]) -> dict[str, RestoreFacts]:
+    """Read what a restore needs to know of every control-plane node, with the digests of these files."""
 
     def read(node: Node) -> RestoreFacts:
         with connect(node) as connection:
-            return run_program(connection, "agent.py", RestoreFacts, timeout=RESTORE_READ_TIMEOUT, **arguments)
+            return read_node_restore_facts(connection, cluster, paths)
 
     found = fan_out(cluster.control_plane, read, deadline=RESTORE_READ_TIMEOUT + 5)
     return {

@@ -11,6 +11,7 @@ from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.spec import ExternalMember, Node, parse_endpoint
 from cpkit.snapshot.agent import ETCD_SETTINGS, etcd_files
+from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
 
 
@@ -140,10 +141,10 @@ def _read_moved(connection: Connection, usual: Iterable[str], moved: Mapping[str
 
 
 def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
-    """Where a node has certificates and keys of an etcd that is not kubeadm's, by the paths that kubeadm has."""
+    """Certificates and keys that are not where kubeadm puts them: kubeadm's path -> path on the node."""
     lines = ["grep", "--no-filename", "--ignore-case", "etcd", ETCD_SETTINGS, API_SERVER]  # either may be missing
     done = connection.run(lines, sudo=True, timeout=timeout, limit=LARGEST_FILES)
-    return etcd_files(done.stdout.decode(errors="replace"))
+    return etcd_files(done.stdout.decode(errors="replace"), read_manifests(connection, timeout=timeout).host_paths)
 
 
 @contextmanager

@@ -12,9 +12,9 @@ import json
 import os
 import re
 import ssl
-import subprocess
 import sys
 from contextlib import closing, suppress
+from datetime import datetime
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,6 @@ ADMIN = f"{CONFIG}/admin.conf"
 COMPONENTS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")
 OTHER_TOOLS = {"k3s": "k3s", "rke2": "RKE2", "k0s": "k0s", "kubelite": "MicroK8s"}  # by the program that runs all
 REQUEST_TIMEOUT = 10.0
-DIFF_TIMEOUT = 20.0
 LARGEST_ANSWER = 128 << 20  # bytes
 LARGEST_TEXT = 1 << 20
 # kubeadm copies these into its manifests from the shell that it runs in.
@@ -170,18 +169,12 @@ def entries(folder: str) -> list[Path]:
     return []
 
 
-def difference() -> Facts:
-    """Have kubeadm show how its next upgrade would change the manifests; it only reads."""
-    own = {name: value for name, value in os.environ.items() if name.lower() not in PROXIES}
-    argv = ["kubeadm", "upgrade", "diff", "--context-lines=0", f"--kubeconfig={ADMIN}"]
-    try:
-        done = subprocess.run(argv, env=own, capture_output=True, timeout=DIFF_TIMEOUT, check=False)
-    except FileNotFoundError:
-        return {"error": "kubeadm is not installed there"}
-    except (OSError, subprocess.SubprocessError) as error:
-        return {"error": str(error)[:300]}
-    said = (done.stderr.decode("utf-8", "replace").strip() or "no reason given").splitlines()
-    return {"error": said[0][:300]} if done.returncode else {"text": done.stdout.decode("utf-8", "replace")}
+def config_map(api: Api, name: str, key: str) -> Facts:
+    """Read a document from one of kubeadm's ConfigMaps, and when the ConfigMap last changed."""
+    config = api.get(f"/api/v1/namespaces/kube-system/configmaps/{name}")
+    times = [entry["time"] for entry in config.get("metadata", {}).get("managedFields", []) if "time" in entry]
+    modified = datetime.strptime(max(times), "%Y-%m-%dT%H:%M:%S%z").timestamp() if times else 0.0
+    return {"text": config.get("data", {}).get(key, ""), "modified": modified}
 
 
 def seen_by(process: Facts, path: str) -> str:
@@ -215,10 +208,12 @@ def main(whole: bool) -> Facts:
             api = Api(arguments)
             facts["version"] = re.findall(r"\d+\.\d+\.\d+", api.get("/version")["gitVersion"])[0]
             facts["cluster"] = cluster(api) if whole else None
+            facts["config"] = {
+                "cluster": config_map(api, "kubeadm-config", "ClusterConfiguration"),
+                "kubelet": config_map(api, "kubelet-config", "kubelet"),
+            }
         except (OSError, ValueError, LookupError, HTTPException) as error:
             facts["api_error"] = (getattr(error, "strerror", "") or str(error) or type(error).__name__)[:300]
-        else:
-            facts["difference"] = difference()
     return facts
 
 

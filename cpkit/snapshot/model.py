@@ -180,6 +180,7 @@ class Host:
     keys: dict[str, Key] = field(default_factory=dict)  # path, or path#name
     moved: dict[str, str] = field(default_factory=dict)  # kubeadm's path of a certificate or key -> where it is here
     rotation: Rotation | None = None
+    duplicate_manifests: dict[str, str] = field(default_factory=dict)  # path -> the component that it defines again
     outdated: tuple[str, ...] = ()  # controllers that still use a kubeconfig of before its renewal
     disk: Disk | None = None  # of etcd's data directory
     room: Disk | None = None  # for binaries

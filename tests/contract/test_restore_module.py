@@ -552,3 +552,32 @@ def test_an_old_watch_has_to_list_again_even_if_a_backup_is_restored_twice(
                 assert client.probe() > seen
                 for _ in range(3):
                     seen = client.prove_write(b"cpkit/test")
+
+
+def test_rejected_data_can_be_rolled_back_after_etcd_has_started(node: Node) -> None:
+    for stage in ("begun", "prepared", "quiet", "switched", "started", "rejected"):
+        assert node.run_stage(stage).problem == ""
+    for stage in ("aborting", "reverted", "resumed", "aborted"):
+        assert node.run_stage(stage).problem == ""
+    assert (content(node.data), len(node.running), node.marker.exists()) == ("old", len(UNITS), False)
+
+
+def test_data_that_an_api_server_may_have_used_is_not_rolled_back(node: Node) -> None:
+    for stage in ("begun", "prepared", "quiet", "switched", "started", "rejected"):
+        assert node.run_stage(stage).problem == ""
+    (node.root / "bin" / "systemctl").write_text("#!/bin/sh\necho failed >&2; exit 1\n")
+    assert node.run_stage("serving").problem, "cut off after it released the API server"
+    assert node.run_stage("rejected").problem
+    assert node.run_stage("aborting").problem
+    assert (node.stage, content(node.data)) == ("started", "new")
+
+
+def test_a_restore_that_swapped_the_wrong_directory_starts_over_in_the_right_one(node: Node) -> None:
+    for stage in ("begun", "prepared", "quiet", "switched", "started"):
+        node.run_stage(stage)
+    node.marker.write_text(json.dumps(json.loads(node.marker.read_text()) | {"layout": "kubeadm"}))
+    assert not node.run_stage("begun", data_dir=f"{node.data}/").changed
+    right = node.root / "lib" / "moved"
+    assert node.run_stage("begun", data_dir=str(right)).changed
+    assert (node.stage, content(node.data), node.old.exists()) == ("begun", "old", False)
+    assert json.loads(node.marker.read_text())["data_dir"] == str(right)

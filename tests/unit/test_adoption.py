@@ -15,7 +15,6 @@ from cpkit.operations.adopt import refusals
 from cpkit.operations.adopt.adopt import notes_on
 from cpkit.operations.adopt.settings import endpoint_of, settings_of
 from cpkit.snapshot.adoption import (
-    Difference,
     FoundCluster,
     FoundNode,
     Machine,
@@ -24,6 +23,7 @@ from cpkit.snapshot.adoption import (
     Undone,
     undone_by_upgrade,
 )
+from cpkit.snapshot.drift import Difference
 from cpkit.snapshot.kubeadm import with_values
 
 CP1: Machine = TypeAdapter(Machine).validate_json(Path(__file__).with_name("kubeadm_node.json").read_bytes())

@@ -68,6 +68,7 @@ CASES: list[tuple[str, str, str, Edit]] = [
     ("api.ready", "cp1", "not ready: etcd", fact("probes", {"readyz": {"status": 500, "failed": ["etcd"]}})),
     ("api.flags", "cp1", "not read", fact("flags", {})),
     ("controllers.signer", "cp1", "ca.key, which is missing", fact("missing_key", "/etc/kubernetes/pki/ca.key")),
+    ("node.manifests", "cp1", "etcd.bak", fact("duplicate_manifests", {"/etc/kubernetes/manifests/etcd.bak": "etcd"})),
     ("node.forwarding", "cp1", "ip_forward is 0", fact("forwarding", False)),
     ("node.disk", "cp1", "GiB free", fact("disk", {"path": "/", "size": 100, "free": 1})),
     ("kubelet.ready", "cp1", "it is no Node", fact("kube_nodes", {})),

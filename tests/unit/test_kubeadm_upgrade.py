@@ -1,24 +1,21 @@
 """What an upgrade does where kubeadm runs the control plane, and what it refuses to lose."""
 
-from dataclasses import replace
-
 import pytest
 
 from cpkit.change.components import COMPONENTS, Target
 from cpkit.change.kubelets import outdated_kubelets
 from cpkit.errors import UsageError
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.operations.upgrade.kubeadm import refuse_edits
 from cpkit.operations.upgrade.plan import plan_upgrade
-from cpkit.operations.upgrade.refusals import refuse_undone
 from cpkit.operations.upgrade.target import upgrade_target
-from cpkit.snapshot.adoption import Difference, Machine
+from cpkit.snapshot.drift import Difference
 from cpkit.versions import Version
 from tests.unit.health_snapshots import Raw, captured, host, snapshot_with
 
 NAME = "kubeadm/one_node"
 NEXT = Target(Version(1, 37, 2), Version(3, 6, 16))
 SPEC = ClusterSpec(cluster_name="prod", cluster_endpoint="192.0.2.1", cluster_layout="kubeadm")
-MACHINE = Machine("", False, False, {}, "", "", "", "", difference=Difference())
 MANUAL = "--- /etc/kubernetes/manifests/kube-scheduler.yaml\n+++ new manifest\n@@ -20 +19,0 @@\n-    - --v=2\n"
 
 
@@ -46,10 +43,10 @@ def test_the_version_of_etcd_is_left_to_kubeadm() -> None:
 
 
 def test_what_an_upgrade_would_undo_is_refused_by_its_lines() -> None:
-    assert [*refuse_undone({"cp1": MACHINE})] == []
-    (found,) = refuse_undone({"cp1": replace(MACHINE, difference=Difference(MANUAL)), "cp2": MACHINE})
+    assert [*refuse_edits({"cp1": Difference()})] == []
+    (found,) = refuse_edits({"cp1": Difference(MANUAL), "cp2": Difference()})
     assert found.text == (
         "kubeadm's upgrade would undo changes in /etc/kubernetes/manifests/kube-scheduler.yaml on cp1: -    - --v=2"
     )
-    (unknown,) = refuse_undone({"cp1": replace(MACHINE, difference=Difference(error="kubeadm is not installed"))})
+    (unknown,) = refuse_edits({"cp1": Difference(error="kubeadm is not installed")})
     assert unknown.unknown

@@ -27,11 +27,13 @@ from cpkit.operations.restore.checks import (
     refuse_other_restore,
     refuse_repeated_restore,
     restore_to_abort,
+    wrong_revisions,
 )
 from cpkit.operations.restore.restore import CheckedRestore, format_plan, wrong_counts
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot import agent
 from cpkit.snapshot.collect import RESTORE_STAGES, RestoreFacts, RestoreMarker
+from cpkit.snapshot.manifests import EtcdStorage
 from cpkit.snapshot.model import Disk
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import host, snapshot_with
@@ -445,3 +447,33 @@ def test_a_lost_node_stays_left_out_when_another_one_is_lost_meanwhile() -> None
     assert play.without([]).limit == ""
     assert play.without(["cp3"]).without([]).limit == "all:!cp3"
     assert play.without(["cp3"]).without(["wk2", "wk1"]).limit == "all:!cp3:!wk1:!wk2"
+
+
+@cases(
+    ("facts", "check"),
+    [
+        ({"duplicate_manifests": {"/etc/kubernetes/manifests/etcd.yaml.backup": "etcd"}}, "restore.manifests"),
+        ({"storage": EtcdStorage(problem="no volume")}, "restore.data_dir"),
+        ({"storage": EtcdStorage("/var/lib/etcd", "/fast")}, "restore.data_dir"),
+        ({"other_database": "/srv/member/snap/db"}, "restore.data_dir"),
+    ],
+)
+def test_a_node_whose_etcd_would_miss_the_swap_is_refused(facts: dict[str, Any], check: str) -> None:
+    objections = find_objections(cluster(), backup(), facts_with(cp2=node_facts(**facts)), None)
+    assert [(finding.check, finding.node, finding.level) for finding in objections] == [(check, "cp2", "fail")]
+
+
+def test_a_member_that_kept_its_old_revision_is_not_restored() -> None:
+    old = next_revision(1e9, [42])  # as after an earlier restore
+    expected = next_revision(1e9, [old])
+    (wrong,) = wrong_revisions(expected, {"cp1": expected + 7, "cp2": old + 5000, "cp3": expected - 1})
+    assert "cp2" in wrong
+
+
+def test_a_restore_can_be_aborted_again_once_every_node_has_rejected_the_data() -> None:
+    rejected = node_facts(marker=RestoreMarker("id", BACKUP, "started", rejected=True))
+    facts = dict.fromkeys(NAMES, rejected)
+    assert restore_to_abort(restore_in_progress(facts), facts).restore == "id"
+    facts["cp2"] = at_stage("started")
+    with pytest.raises(Refused):
+        restore_to_abort(restore_in_progress(facts), facts)

@@ -173,6 +173,8 @@ def notes_on(
 
 def _notes_on_other_tools(machines: Mapping[str, Machine], cluster: FoundCluster) -> Iterator[str]:
     for name, machine in machines.items():
+        for path in machine.duplicate_manifests:
+            yield f"{path} on {name} duplicates a static Pod: move it elsewhere before a restore or an upgrade"
         if machine.renewers:
             yield f"something else renews certificates on {name} as well: {join(machine.renewers)}"
     if any(machine.layout == "kubespray" for machine in machines.values()):

@@ -140,6 +140,7 @@ def _of_cluster(machine: Machine) -> dict[str, Any]:
 def _of_etcd(machine: Machine) -> dict[str, Any]:
     process = machine.process("etcd")
     texts = {name: process.flag(*flag) if process else flag[1] for name, flag in ETCD.items()}
+    texts["etcd_data_dir"] = machine.data_dir or texts["etcd_data_dir"]  # the flag is a path in the container
     return {name: int(text) if name.endswith(("_bytes", "_ms")) else text for name, text in texts.items()}
 
 

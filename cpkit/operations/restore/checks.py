@@ -14,6 +14,7 @@ from cpkit.change.in_progress import Facts, RestoreInProgress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_known
 from cpkit.health.checks import Finding
 from cpkit.health.quorum import join
+from cpkit.health.remedies import MOVE_DUPLICATE
 from cpkit.inventory.spec import SHARED_API_FLAGS, Cluster
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
@@ -21,6 +22,7 @@ from cpkit.snapshot.model import Snapshot
 from cpkit.versions import Version
 
 MIB = 1 << 20
+BY_HAND = 'see "Roll back by hand" in docs/runbooks/restore.md'
 
 
 @dataclass(frozen=True)
@@ -91,12 +93,12 @@ def restore_to_abort(found: RestoreInProgress | None, facts: Facts) -> RestoreIn
             )
     if found is None:
         raise UsageError("no restore is in progress")
-    if found.anywhere("committed"):
+    markers = [node.marker for node in facts.values() if node.marker and node.marker.restore == found.restore]
+    if any(marker.reached("committed") and not marker.rejected for marker in markers):
         raise Refused(
             f"the restore of {found.backup} cannot be rolled back: etcd may have taken writes on the new data",
-            hint="Finish it with the same command. To bring the old data back all the same, stop etcd and the three\n"
-            "  Kubernetes services on every node, put the old `member` directory in the place of the new one on every\n"
-            f"  node, and start them again. The old data is in {join(found.aside)}",
+            hint=f"Finish it by running the restore again. To return to the old data anyway,\n  {BY_HAND}.\n"
+            f"  The old data is in {join(found.aside)}",
         )
     return found
 
@@ -112,6 +114,18 @@ def next_revision(now: float, known: Sequence[int]) -> int:
     clock, and is above all that are known, in case the clock was set back.
     """
     return max(int(now * WRITES_PER_SECOND), max(known) + REVISION_MARGIN)
+
+
+def wrong_revisions(expected: int, revisions: Mapping[str, int]) -> list[str]:
+    """List members that do not run on the restored data.
+
+    A snapshot's last revision can differ slightly from its manifest's, but the old data is a whole margin away.
+    """
+    return [
+        f"{name} is at revision {revision}"
+        for name, revision in revisions.items()
+        if abs(revision - expected) > REVISION_MARGIN // 2
+    ]
 
 
 SPARE_DISK = 128 * MIB  # etcd reserves its log's first file
@@ -131,6 +145,7 @@ def find_objections(
             objections.append(Finding("restore.reach", name, "unknown", f"unreachable: {each.error}", hint))
             continue
         objections += _check_node(cluster, backup, name, each)
+        objections += _check_storage(name, each, static=cluster.spec.cluster_layout == "kubeadm")
         if not (found and found.reached(name, "prepared")):
             objections += _check_disk(backup.snapshot.size, name, each)
     return tuple(objections)
@@ -158,7 +173,7 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
         hint = "It was taken without encryption, and so without keys. Restore an encrypted one."
         yield _fail("keys", f"the backup lacks {what}", hint=hint)
     moved = [name for name in ("data-dir", "wal-dir") if name in spec.etcd_extra_args]
-    if moved:
+    if moved and spec.cluster_layout == "cpkit":  # elsewhere the manifests decide
         yield _fail("nodes", f"etcd_extra_args sets {join(moved)}; a restore supports only etcd_data_dir")
     if not manifest.source.quorum:
         text = "the backup was taken without quorum and may lack the last writes"
@@ -224,6 +239,30 @@ def _check_node(cluster: Cluster, backup: VerifiedBackup, name: str, facts: Rest
             text = f"{path} is another {'key' if is_secret(path) else 'certificate'} than in the backup"
             hint = "If it is older than a CA rotation: cpkit reset, then this command. Else it is of another cluster."
         yield _fail("keys", text, node=name, hint=hint)
+
+
+def _check_storage(name: str, facts: RestoreFacts, *, static: bool) -> Iterator[Finding]:
+    """Require that etcd stays stopped during the swap, and then starts from the swapped directory."""
+    storage = facts.storage
+    for path, component in facts.duplicate_manifests.items():
+        text = f"{path} also defines the {component} Pod, so the kubelet would start it during the restore"
+        yield _fail("manifests", text, node=name, hint=MOVE_DUPLICATE)
+    if storage.problem:
+        hint = "In etcd.yaml, set --data-dir to etcd's data on a single hostPath volume, and run this again."
+        yield _fail("data_dir", f"cannot find etcd's data directory: {storage.problem}", node=name, hint=hint)
+    elif storage.wal_dir:
+        text = f"etcd's write-ahead log is in {storage.wal_dir}, and a restore replaces only {storage.data_dir}"
+        hint = (
+            f"Stop etcd on this node, move the log to {storage.data_dir}/member/wal, and remove its flag or volume\n"
+            "  from etcd.yaml. Then run this again."
+        )
+        yield _fail("data_dir", text, node=name, hint=hint)
+    elif facts.other_database:
+        text = f"the running etcd does not use {storage.data_dir}: it has {facts.other_database} open"
+        hint = "Set etcd_data_dir to the directory that etcd uses."
+        if static:
+            hint = "Check the volumes in etcd.yaml. If it was just edited, wait for the kubelet to restart etcd."
+        yield _fail("data_dir", text, node=name, hint=hint)
 
 
 def _check_disk(size: int, name: str, facts: RestoreFacts) -> Iterator[Finding]:

@@ -29,6 +29,7 @@ from cpkit.health.quorum import join, leader
 from cpkit.inventory.load import require_odd_control_plane
 from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import (
+    BY_HAND,
     MIB,
     RestoreOptions,
     check_kubeadm_servers,
@@ -40,6 +41,7 @@ from cpkit.operations.restore.checks import (
     refuse_other_restore,
     refuse_repeated_restore,
     restore_to_abort,
+    wrong_revisions,
 )
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
@@ -74,6 +76,7 @@ def format_plan(cluster: Cluster, options: "RestoreOptions", checked: "CheckedRe
     for node, facts in checked.facts.items():
         stage = found.stages[node] if found else ""
         data = f"{facts.data_size / MIB:.1f} MiB of data, moved aside" if facts.member else "no data yet"
+        data += f" ({facts.storage.data_dir})" if facts.storage.data_dir else ""
         lines.append(f"  {node:{width}}  {f'reached stage {stage}' if stage else data}")
     text = "\n".join(lines) + format_other_machines(cluster, manifest)
     if checked.unprepared:
@@ -105,9 +108,16 @@ class RestoreCheck:
     listener: Listener
     lost: frozenset[str] = frozenset()
 
-    def check_etcd(self, manifest: Manifest) -> int:
-        """Require a healthy etcd with as many keys as the manifest says, and delete stale leases."""
-        snapshot, _ = self._wait(ETCD_CHECKS, ETCD_TIMEOUT, "etcd runs on the restored data, but is not healthy")
+    def check_etcd(self, manifest: Manifest, expected: int) -> int:
+        """Require a healthy etcd at the expected revision with the manifest's key counts, and delete stale leases."""
+        snapshot, findings = self._wait(ETCD_CHECKS, ETCD_TIMEOUT)
+        revisions = {name: status.revision for name, status in snapshot.etcd.statuses.items() if not status.error}
+        if wrong := wrong_revisions(expected, {name: revisions[name] for name in revisions if name not in self.lost}):
+            raise CpkitError(
+                f"etcd does not run on the restored data, which has revision {expected}: {join(wrong)}",
+                hint="Check which data directory etcd uses there.",
+            )
+        raise_blocking(findings, "etcd runs on the restored data, but is not healthy", "See: cpkit health")
         node = next(node for node in self.cluster.control_plane if node.name == leader(snapshot))
         with open_member(node, timeout=CALL_TIMEOUT) as client:
             revision = client.probe()
@@ -121,7 +131,7 @@ class RestoreCheck:
             if wrong:
                 raise CpkitError(
                     f"etcd holds other numbers of objects than the backup: {'; '.join(wrong[:3])}",
-                    hint="The API servers were not started. Run the same command again, or ask for help.",
+                    hint=f"Test the backup: cpkit backup verify {manifest.name} --drill",
                 )
             deleted = _delete_stale_leases(client)
         self.listener.say(f"{sum(counts.values())} keys, as in the backup; deleted {deleted} stale leases")
@@ -129,17 +139,15 @@ class RestoreCheck:
 
     def check_cluster(self) -> tuple[Finding, ...]:
         text = f"etcd runs, but the cluster is not healthy after {CLUSTER_TIMEOUT:.0f} s"
-        return self._wait(ALL_CHECKS, CLUSTER_TIMEOUT, text)[1]
+        _, findings = self._wait(ALL_CHECKS, CLUSTER_TIMEOUT)
+        raise_blocking(findings, text, "See: cpkit health")
+        return findings
 
-    def _wait(self, checks: tuple[str, ...], timeout: float, problem: str) -> tuple[Snapshot, tuple[Finding, ...]]:
+    def _wait(self, checks: tuple[str, ...], timeout: float) -> tuple[Snapshot, tuple[Finding, ...]]:
         def check(snapshot: Snapshot) -> tuple[Finding, ...]:
             return tuple(each for each in judge(snapshot, checks) if self._counts(each))
 
-        snapshot, findings = wait_until_healthy(
-            lambda: collect(self.cluster), check, deadline=timeout, show=self.listener.status
-        )
-        raise_blocking(findings, problem, "See: cpkit health")
-        return snapshot, findings
+        return wait_until_healthy(lambda: collect(self.cluster), check, deadline=timeout, show=self.listener.status)
 
     def _counts(self, finding: Finding) -> bool:
         """A lost node is unhealthy, and so are the balancers that miss it."""
@@ -218,7 +226,8 @@ def restore_etcd(cluster: Cluster, options: RestoreOptions, listener: Listener, 
 def _what_others_change(facts: RestoreFacts) -> tuple[object, ...]:
     """What only another run changes on a node; a task of an interrupted one may still reach its next stage."""
     marker = facts.marker
-    return facts.error, facts.digests, marker and (marker.restore, marker.under_way, marker.stage == ABORTING)
+    progress = marker and (marker.restore, marker.under_way, marker.stage == ABORTING)
+    return facts.error, facts.digests, facts.storage, facts.duplicate_manifests, progress
 
 
 def _check_everything(
@@ -292,8 +301,8 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
                         _prepare_nodes(plays, checked, play)
                 with plays.step(RESTORE):
                     plays.apply(replace(play, tags="etcd"))
-                with plays.step("Check etcd"):
-                    revision = check.check_etcd(manifest)
+                with _abortable_on_failure(plays, play), plays.step("Check etcd"):
+                    revision = check.check_etcd(manifest, checked.revision)
                     run.report(revision=revision)
                 with plays.step("Start the API servers and the controllers"):
                     plays.apply(replace(play, tags="control_plane"))
@@ -325,6 +334,21 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
         run.write("finished")
     result = _result(run, checked)
     return replace(result, now=revision, findings=findings, availability=seen.availability, aside=tuple(aside))
+
+
+@contextmanager
+def _abortable_on_failure(plays: Plays, play: ansible.Play) -> Iterator[None]:
+    """If the restored data fails its check before any API server has used it, allow `--abort` again."""
+    try:
+        yield
+    except CpkitError as error:
+        back = "The API is down. To return to the old data: cpkit restore etcd --abort"
+        try:
+            plays.apply(replace(play, playbook="steps/restore_reject.yml"))
+        except CpkitError:
+            back = f"To return to the old data, {BY_HAND}."
+        error.hint = f"{error.hint}\n  After fixing the cause, run the same command again.\n  {back}".strip()
+        raise
 
 
 @contextmanager
@@ -397,6 +421,7 @@ def _restore_play(
         limit="control_plane",
         lock_during_restore=True,
         etcd_restore_id=restore,
+        etcd_restore_data_dirs={name: facts.storage.data_dir for name, facts in checked.facts.items()},
         etcd_restore_store=options.location,
         etcd_restore_backup=checked.backup.manifest.name,
         etcd_restore_sha256=checked.backup.snapshot.sha256,

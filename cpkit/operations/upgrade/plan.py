@@ -30,17 +30,16 @@ from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, outdated_runtimes
 from cpkit.inventory.spec import Cluster, ClusterSpec
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
+from cpkit.operations.upgrade.kubeadm import refuse_kubeadm_upgrade
 from cpkit.operations.upgrade.passes import has_target, pass_name, upgrade_passes
 from cpkit.operations.upgrade.refusals import (
     refuse_binaries,
     refuse_changed_settings,
     refuse_closed_gate,
     refuse_silent_workers,
-    refuse_undone,
     refuse_version,
 )
 from cpkit.operations.upgrade.target import finalize_target, rollback_target, upgrade_chain, upgrade_target
-from cpkit.snapshot.adoption import read_control_plane
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 from cpkit.versions import Version, version_table
@@ -156,9 +155,10 @@ def read_and_plan(
     refusals, remarks = [*plan.refusals], [*advise(facts, steps[-1].kubernetes)]
     refusals += refuse_silent_workers(snapshot)
     if snapshot.plan.layout == "kubeadm":
-        # Once a node has the new version, kubeadm shows the difference to that on the others.
-        settled = options.discard_changes or plan.begun
-        refusals += [] if settled else refuse_undone(read_control_plane(cluster.control_plane))
+        pending = snapshot.control_plane if steps[1:] else {name for turn in plan.rounds for name in turn.nodes}
+        outdated = outdated_kubelets(snapshot, steps[-1].kubernetes)
+        discard = options.discard_changes
+        refusals += refuse_kubeadm_upgrade(cluster, snapshot, pending, outdated, discard=discard, resumed=plan.begun)
     else:
         refusals += refuse_changed_settings(cluster.spec, snapshot)
     if steps[-1].back:  # a node that was added since the upgrade has its kubelet; that goes back first

@@ -1,6 +1,6 @@
 """What forbids an upgrade on the nodes."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from cpkit.binaries.cache import Cache
 from cpkit.binaries.fetch import cached
@@ -8,9 +8,7 @@ from cpkit.change.binaries import refuse_flags, wanted_binaries
 from cpkit.change.components import KUBERNETES, Target, component_on_node, version_on_node
 from cpkit.change.refusals import Refusal
 from cpkit.health import gate
-from cpkit.health.quorum import join
 from cpkit.inventory.spec import Cluster, ClusterSpec
-from cpkit.snapshot.adoption import Machine, undone_by_upgrade
 from cpkit.snapshot.model import Component, Snapshot
 from cpkit.versions import Version, version_table
 
@@ -82,8 +80,6 @@ def refuse_closed_gate(snapshot: Snapshot, node: str) -> Iterator[Refusal]:
             yield Refusal(f"gate: {found.check}", found.text, found.hint, found.node, unknown=unknown, transient=True)
 
 
-KEEP = "To keep them, enter them there, too: kubectl edit configmap kubeadm-config --namespace kube-system"
-DISCARD = "To lose them, pass --discard-changes."
 SPARE_DISK = 64 << 20  # bytes that stay free beside the binaries
 
 
@@ -113,17 +109,6 @@ def refuse_changed_settings(spec: ClusterSpec, snapshot: Snapshot) -> Iterator[R
         for name in facts.host.other_flags(wanted) if facts.host else ():
             text = f"its API server has another --{name} than the inventory: {wanted[name]}"
             yield Refusal("fixed", text, "Put the old value back into the inventory.", node)
-
-
-def refuse_undone(machines: Mapping[str, Machine]) -> Iterator[Refusal]:
-    """Changes in the manifests of kubeadm's that its upgrade would lose."""
-    for name, machine in machines.items():
-        if machine.difference.error:
-            text = f"what kubeadm's upgrade would undo there is unknown: {machine.difference.error}"
-            yield Refusal("undone", text, DISCARD, name, unknown=True)
-    for each in undone_by_upgrade(machines):
-        text = f"kubeadm's upgrade would undo changes in {each.manifest} on {join(each.nodes)}: {'; '.join(each.lines)}"
-        yield Refusal("undone", text, f"{KEEP}\n  {DISCARD}")
 
 
 def refuse_silent_workers(snapshot: Snapshot) -> Iterator[Refusal]:

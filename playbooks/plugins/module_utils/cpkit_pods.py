@@ -61,6 +61,10 @@ def hold(names: tuple[str, ...]) -> bool:
     return _move(names, MANIFESTS, HELD)
 
 
+def is_held(name: str) -> bool:
+    return (HELD / f"{name}.yaml").exists() and not (MANIFESTS / f"{name}.yaml").exists()
+
+
 def release(names: tuple[str, ...]) -> bool:
     """Move manifests back; return whether any was held."""
     return _move(names, HELD, MANIFESTS)

@@ -2,7 +2,8 @@
 
 The invariant: no member starts on new data while another could start on old. From `held` on, a drop-in keeps every
 service from starting, across reboots too, and it is removed only after every node has `switched`. The way back is the
-same in reverse: from `aborting` on no node goes forward, and none may abort once any node is `committed`.
+same in reverse: from `aborting` on no node goes forward, and none may abort once any node is `committed`,
+unless the new data was `rejected` before an API server could use it.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ options:
       - C(quiet) stops the controllers and the API server.
       - C(switched) stops etcd, moves the old data aside and the new data into place.
       - C(started), C(serving), C(done) start the services. From C(started) on there is no way back.
+      - C(rejected) reopens the way back, provided that the API server has been kept from starting.
       - C(aborting), C(reverted), C(resumed), C(aborted) go back to the old data.
     type: str
     required: true
-    choices: [begun, prepared, quiet, switched, started, serving, done, aborting, reverted, resumed, aborted]
+    choices: [begun, prepared, quiet, switched, started, rejected, serving, done, aborting, reverted, resumed, aborted]
   restore:
     description: The ID of this restore.
     type: str
@@ -150,7 +152,8 @@ class Marker:
             self.values = {}
         except ValueError as error:
             raise RestoreFailed(
-                f"{MARKER} cannot be read: {error}. It records the stage of a restore; check it by hand."
+                f"{MARKER} cannot be read: {error}. It records the stage of a restore. "
+                'To return to the old data, see "Roll back by hand" in docs/runbooks/restore.md.'
             ) from error
 
     @property
@@ -271,6 +274,10 @@ def hold(units: tuple[str, ...]) -> bool:
     return bool(free)
 
 
+def is_held(unit: str) -> bool:
+    return drop_in(unit).exists()
+
+
 def release(units: tuple[str, ...]) -> bool:
     """Let units start again; return whether any could not before."""
     held = [path for path in map(drop_in, units) if path.exists()]
@@ -329,7 +336,9 @@ def start_soon(units: tuple[str, ...]) -> None:
     systemctl("start", "--no-block", *units)
 
 
-SERVICES = SimpleNamespace(hold=hold, stop=stop, running=running, start=start, start_soon=start_soon, release=release)
+SERVICES = SimpleNamespace(
+    hold=hold, is_held=is_held, stop=stop, running=running, start=start, start_soon=start_soon, release=release
+)
 
 
 class Restore:
@@ -354,6 +363,8 @@ class Restore:
         return cpkit_pods if self._of_pods else SERVICES
 
     def would_change(self, stage: str) -> bool:
+        if stage == "rejected":
+            return not self.marker.values.get("rejected")
         if stage not in BACK:
             return self.marker.values.get("restore") != self.wanted["restore"] or not self.marker.reached(stage)
         if self._over:
@@ -399,11 +410,21 @@ class Restore:
                 raise RestoreFailed(
                     "the inventory has another control plane than when this began: cpkit restore etcd --abort"
                 )
-            return False
+            return self._retarget()
         if held.get("restore") == wanted["restore"]:
             return False
         self.marker.values = {}
         self.marker.write(**wanted | {"stage": "begun"})
+        return True
+
+    def _retarget(self) -> bool:
+        """Start over on this node if the restore has been working on a directory that etcd does not use."""
+        wanted = self.wanted["data_dir"]
+        wrong = self._of_pods and self.data.path != Path(wanted).resolve()
+        if not wrong or self.marker.reached("serving"):
+            return False
+        self.data.switch_back()
+        self.marker.write(stage="begun", data_dir=wanted, aside="", rejected=False)
         return True
 
     def prepare(self) -> bool:
@@ -478,9 +499,20 @@ class Restore:
             write_file(FIRST_START, f"[Service]\nExecStart=\n{command.group().replace(CHECK, UNCHECKED)}\n")
             systemctl("daemon-reload")
 
+    def reject(self) -> bool:
+        """Record that the new data failed its check. No client has written to it, so going back loses nothing."""
+        self.marker.require("started")
+        if self.marker.reached("serving") or not self.runs.is_held(API[0]):
+            raise RestoreFailed("the API server may already have used the new data")
+        changed = not self.marker.values.get("rejected")
+        self.marker.write(rejected=True)
+        return changed
+
     def start_api_server(self) -> bool:
         """Start the API server, and wait until it is ready."""
         self.marker.require("started")
+        if self.marker.values.get("rejected"):
+            self.marker.write(rejected=False)
         changed = self._start("serving", API)
         url = self.marker.values.get("ready_url", READY_URL)
         wait_until_ready("kube-apiserver.service", url, AUTHORITY, READY_TIMEOUT)
@@ -537,7 +569,7 @@ class Restore:
         return bool(self.marker.values.get("held")) and self.data.current.exists()
 
     def _refuse_no_way_back(self) -> None:
-        if self.marker.reached("committed"):
+        if self.marker.reached("committed") and not self.marker.values.get("rejected"):
             raise RestoreFailed(
                 f"the restore is {self.marker.stage} here: etcd may have taken writes on the new data. "
                 f"The old data is in {self.data.old}"
@@ -551,6 +583,7 @@ VERBS: dict[str, Callable[[Restore], bool]] = {
     "quiet": Restore.stop_clients,
     "switched": Restore.switch,
     "started": Restore.start_etcd,
+    "rejected": Restore.reject,
     "serving": Restore.start_api_server,
     "done": Restore.start_controllers,
     "aborting": Restore.begin_abort,

@@ -10,6 +10,9 @@ argument_specs:
       etcd_restore_data_dir:
         type: str
         description: etcd's data directory.
+      etcd_restore_data_dirs:
+        type: dict
+        description: etcd's data directory on each host, as cpkit resolved it from the node.
       etcd_restore_folder:
         type: str
         description: Where the snapshot lies on the nodes meanwhile; for root alone.
@@ -46,6 +49,9 @@ argument_specs:
     options: *options
   serve:
     short_description: Start the API servers and the controllers on the restored etcd
+    options: *options
+  reject:
+    short_description: Record that the restored data failed its check, which allows an abort again
     options: *options
   abort:
     short_description: Go back to the old data, before any member has started on the new
