@@ -125,7 +125,7 @@ MaxUnavailableOption = Annotated[
 ]
 DiscardOption = Annotated[
     bool,
-    typer.Option("--discard-changes", help="Lose what was changed by hand in the manifests of a kubeadm cluster."),
+    typer.Option("--discard-changes", help="Discard manual edits to a kubeadm cluster's manifests and kubelet config."),
 ]
 NoBackupOption = Annotated[bool, typer.Option("--no-backup", help="Take no backup first.")]
 

@@ -535,7 +535,7 @@ class StaticPods(Services):
 
     def moved(self) -> dict[str, str]:
         """Tell where the certificates and keys are of an etcd that kubeadm has not installed."""
-        return etcd_files(read_text(ETCD_SETTINGS) + "\n" + read_text(self.definition("kube-apiserver")), HOST_PATHS)
+        return etcd_files(read_text(ETCD_SETTINGS) + "\n" + read_text(self.definition("kube-apiserver")))
 
 
 ETCD_SETTINGS = "/etc/etcd.env"  # of kubespray's service
@@ -543,7 +543,7 @@ ETCD_CLIENT = re.compile(r"^[^#\n]*--etcd-(ca|cert|key)file=(/[^'\"\s]+)", re.MU
 PKI_FILE = re.compile(rf"{PKI}/.+\.(crt|key|pub)")
 
 
-def etcd_files(settings: str, host_paths: Mapping[str, str]) -> dict[str, str]:
+def etcd_files(settings: str, host_paths: Mapping[str, str] = HOST_PATHS) -> dict[str, str]:
     """Tell by the settings of etcd's service and of the API server which certificates and keys are elsewhere."""
     given = dict(re.findall(r"^(ETCD\w+)=['\"]?(/[^'\"\s]+)", settings, re.MULTILINE))
     authority, server = given.get("ETCD_TRUSTED_CA_FILE", ""), (given.get("ETCD_CERT_FILE"), given.get("ETCD_KEY_FILE"))
@@ -1376,7 +1376,7 @@ def restore(
     }
     if layout == "kubeadm":
         HOST_PATHS.update(host_paths or {})
-        MOVED.update(etcd_files("", HOST_PATHS))
+        MOVED.update(etcd_files(""))
         names = {"etcdutl": "etcd", "kubernetes": "kube-apiserver"}
         own = {key: StaticPods("").component(name, 0)["selected"] for key, name in names.items()}
     return {
