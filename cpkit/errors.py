@@ -22,7 +22,8 @@ class Exit(IntEnum):
 
 # Private keys, which may have been given as a name or a path, and the passwords of URLs.
 _SECRET = re.compile(
-    r"(?is)(?<=AGE-SECRET-KEY-)\w{2,}|(?<=AGE-PLUGIN-)[\w-]+|(?<=PRIVATE KEY-----).+|(?<=//)[^/\s]*:[^/\s]*(?=@)"
+    r"(?is)(?<=AGE-SECRET-KEY-)\w{2,}|(?<=AGE-PLUGIN-)[\w-]+|(?<=PRIVATE KEY-----).+"
+    r"|(?<=//)(?:[^/\s:?\[]*:(?!\d+/)\S*|[^/\s]*:[^/\s]*)(?=@)"  # a password may have a slash; a port is none
 )
 
 

@@ -237,14 +237,16 @@ def _home() -> Path:
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
-def ansible_variables(target: "SshTarget") -> dict[str, str]:
+def ansible_variables(target: "SshTarget") -> dict[str, str | bool]:
     """What has Ansible call ssh and sudo as cpkit does."""
     last = route(target)[-1]
     last.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     words = shlex.join([*last.ssh()[1:-2], *_options(f"ConnectTimeout={CONNECT_TIMEOUT:.0f}")])
     # Ansible needs no sudo for root, which it has to know by name.
     own = {"ansible_ssh_args": words, "ansible_become_method": "cpkit_sudo", "ansible_user": last.user}
-    return own | {"ansible_ssh_common_args": "", "ansible_ssh_extra_args": ""}
+    # Without pipelining, Ansible copies each module to the node's disk with its arguments, and so with keys.
+    pipelining = {"ansible_pipelining": True, "ansible_ssh_pipelining": True}
+    return {**own, **pipelining, "ansible_ssh_common_args": "", "ansible_ssh_extra_args": ""}
 
 
 def connect(node: "Node", *, timeout: float = CONNECT_TIMEOUT) -> "Connection":

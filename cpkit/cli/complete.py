@@ -43,8 +43,8 @@ def backups(ctx: typer.Context) -> list[str]:
 
 
 def _cluster(ctx: typer.Context) -> "Cluster | None":
-    from cpkit.inventory.load import load_inventory
+    from cpkit.inventory.load import read_quietly
 
     with suppress(CpkitError):
-        return load_inventory(ctx.params.get("inventory") or os.environ.get("CPKIT_INVENTORY", ""))
+        return read_quietly(ctx.params.get("inventory") or os.environ.get("CPKIT_INVENTORY", "")).cluster
     return None

@@ -4,11 +4,12 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from functools import cache, partial
-from getopt import GetoptError, getopt
 from ipaddress import IPv4Address
 from itertools import combinations
 from pathlib import Path
@@ -18,7 +19,11 @@ from typing import Any, get_args
 from pydantic import ValidationError
 
 from cpkit.earlier import knows_variable
-from cpkit.errors import UsageError
+from cpkit.errors import UsageError, visible
+from cpkit.inventory.connection import FORCED, override_settings, ssh_options
+from cpkit.inventory.hosts import Host, Place, Problem, concerned_roles, locate, origin
+from cpkit.inventory.precedence import overridden, settle
+from cpkit.inventory.secrets import LOGINS, UNSAFE_HINT, altered_secrets, is_secret, redact, sources
 from cpkit.inventory.spec import (
     HOSTS_FILE,
     PASSWORDS,
@@ -34,17 +39,12 @@ from cpkit.inventory.spec import (
     node_name,
     parse_endpoint,
 )
-from cpkit.inventory.vault import HINT, MARKS, decrypted, hide, open_vaults, vault_ids
+from cpkit.inventory.vault import LOCKED, MARKS, decrypted, is_locked, open_vaults, vault_ids
 from cpkit.paths import ansible_root, named_inventories, state_dir
 
 HOSTS_FILES = ("hosts.yml", "hosts.yaml")
 MAX_NODES = 7
 ROLES: tuple[Role, ...] = get_args(Role)
-_CONCERNED: dict[str, tuple[Role, ...]] = {
-    "cluster_": ROLES,
-    "load_balancer_": ("load_balancer",),
-    **dict.fromkeys(("pki_", "containerd_", "kubelet_", "kube_proxy_", "kubeadm_"), ("control_plane", "worker")),
-}
 READ = (*ClusterSpec.model_fields, *ConnectionSpec.model_fields)
 USERS_OWN = ("ansible_", "x_")
 _ANSIBLE = Lock()  # its plugin loaders are not thread-safe, and gates are answered in threads
@@ -58,11 +58,6 @@ _NOT_READ = {
     "ansible_password": _KEYS_ONLY,
     "ansible_ssh_pass": _KEYS_ONLY,
     "ansible_ssh_password": _KEYS_ONLY,
-}
-_SSH_ARGUMENTS = ("ansible_ssh_args", "ansible_ssh_common_args", "ansible_ssh_extra_args")
-_SSH_FLAGS = "46AaCKkqvXxYB:b:c:F:I:i:J:l:m:o:p:"  # those that say how to connect, not what to do then
-_UNSAFE = {
-    "knownhostscommand": "which could accept any host; write the keys to a file, and name it with UserKnownHostsFile",
 }
 
 _FLAG = "write flags without dashes, as v or audit-log-maxage, and each value on one line"
@@ -94,27 +89,6 @@ _TEXTS = {
 }
 
 
-@dataclass(frozen=True, order=True)
-class Place:
-    """A line of a file; line 0 is the file as a whole."""
-
-    file: Path
-    line: int = 0
-
-    def __str__(self) -> str:
-        file = self.file.relative_to(Path.cwd()) if self.file.is_relative_to(Path.cwd()) else self.file
-        return f"{file}:{self.line}" if self.line else str(file)
-
-
-@dataclass(frozen=True, order=True)
-class Problem:
-    place: Place
-    text: str
-
-    def __str__(self) -> str:
-        return f"{self.place}: {self.text}"
-
-
 class InvalidInventory(UsageError):
     """An inventory cannot be used; nothing was touched."""
 
@@ -129,25 +103,6 @@ class InvalidInventory(UsageError):
 
 
 @dataclass(frozen=True)
-class Host:
-    """A host with its variables: as written, with their places, and with templates resolved."""
-
-    name: str
-    role: Role
-    place: Place
-    written: Mapping[str, Any]
-    values: dict[str, Any]
-
-    def where(self, name: str, *inside: str | int) -> Place:
-        return _locate(self.written, self.place, name, *inside)
-
-    @property
-    def connection(self) -> dict[str, Any]:
-        """What is set of the variables that say how to reach it."""
-        return {name: self.values[name] for name in ConnectionSpec.model_fields if self.values.get(name) is not None}
-
-
-@dataclass(frozen=True)
 class Inventory:
     """A cluster, and where its inventory says so."""
 
@@ -155,6 +110,7 @@ class Inventory:
     hosts: tuple[Host, ...]
     places: Mapping[str, Place]  # of the variables of the cluster that are set
     secrets: frozenset[str] = field(repr=False)  # what was encrypted with ansible-vault
+    warnings: tuple[Problem, ...] = ()
 
     @property
     def machines(self) -> list[tuple[Host, Node]]:
@@ -169,16 +125,32 @@ def load_inventory(path_or_name: str | Path) -> Cluster:
 
 
 def read_inventory(path_or_name: str | Path) -> Inventory:
-    """Read and check an inventory, and keep where each value comes from."""
+    """Read and check an inventory, print its warnings, and keep where each value comes from."""
+    inventory = read_quietly(path_or_name)
+    for warning in inventory.warnings:
+        _print_once(warning)
+    return inventory
+
+
+@cache
+def _print_once(warning: Problem) -> None:
+    sys.stderr.write(visible(f"Warning: {warning}.\n"))
+
+
+def read_quietly(path_or_name: str | Path) -> Inventory:
+    """Read and check an inventory without printing its warnings."""
     path = find_hosts_file(path_or_name)
     problems: list[Problem] = []
     secrets: set[str] = set()
 
+    def redacted(reports: Iterable[Problem]) -> tuple[Problem, ...]:
+        return tuple(Problem(report.place, redact(report.text, secrets)) for report in sorted({*reports}))
+
     def require_valid() -> None:
         if problems:
-            raise InvalidInventory(path, [Problem(each.place, hide(each.text, secrets)) for each in problems])
+            raise InvalidInventory(path, redacted(problems))
 
-    with _ANSIBLE:
+    with _ANSIBLE, _ansible_settings():
         hosts, left_out = _read(path, problems, secrets)
     require_valid()
     _check_hosts(path, hosts, left_out, problems)
@@ -203,7 +175,8 @@ def read_inventory(path_or_name: str | Path) -> Inventory:
     if spec.cluster_layout == "cpkit":  # of a cluster that another tool has made, the addresses are what they are
         _check_addresses(cluster, hosts[0].where, problems)
     require_valid()
-    return Inventory(cluster, tuple(hosts), places, frozenset(secrets))
+    warnings = redacted(warning for host in hosts for warning in host.warnings)
+    return Inventory(cluster, tuple(hosts), places, frozenset(secrets), warnings)
 
 
 @cache
@@ -227,7 +200,7 @@ def role_variables(hosts_file: str) -> dict[str, dict[str, Any]]:
 def load_draft(path: Path, hint: str) -> Cluster:
     """Load an inventory that cpkit has written; in one that is not valid, lines mean nothing to the user."""
     try:
-        return load_inventory(path)
+        return read_quietly(path).cluster
     except InvalidInventory as error:
         lines = "".join(f"\n  {text}" for text in dict.fromkeys(problem.text for problem in error.problems))
         raise UsageError(f"the inventory would not be valid:{lines}", hint=hint) from error
@@ -295,16 +268,23 @@ def _conversion(file: Path) -> str:
     return f"cpkit {what}: {shlex.join(['ansible-inventory', *words])}"
 
 
-def _read(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[list[Host], dict[str, str]]:
-    """Read the cluster's hosts and their variables as ansible-playbook will, and name other hosts with their group."""
+def _ansible_settings() -> AbstractContextManager[object]:
+    """Configure Ansible; inside the context, its warnings do not quote the inventory's lines."""
     # Ansible reads its settings when first imported; those of the playbooks say how variables override each other.
     os.environ["ANSIBLE_CONFIG"] = str(ansible_root() / "playbooks" / "ansible.cfg")
     os.environ["ANSIBLE_INVENTORY_UNPARSED_FAILED"] = "true"
+    from ansible._internal._errors._error_utils import RedactAnnotatedSourceContext
+
+    context: AbstractContextManager[object] = RedactAnnotatedSourceContext()
+    return context
+
+
+def _read(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[list[Host], dict[str, str]]:
+    """Read the cluster's hosts and their variables as ansible-playbook will, and name other hosts with their group."""
     from ansible.errors import AnsibleError
     from ansible.inventory.manager import InventoryManager
     from ansible.parsing.dataloader import DataLoader
     from ansible.plugins.vars import host_group_vars
-    from ansible.template import Templar
     from ansible.vars.hostvars import HostVars
     from ansible.vars.manager import VariableManager
 
@@ -318,6 +298,7 @@ def _read(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[list[
     if problems:
         return [], {}
     hosts: list[Host] = []
+    losers: dict[str, Host] = {}
     left_out: dict[str, str] = {}
     try:
         inventory = InventoryManager(loader=loader, sources=[str(path)])
@@ -328,8 +309,12 @@ def _read(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[list[
         for role in ROLES:
             for host in inventory.groups[role].get_hosts() if role in inventory.groups else ():
                 written = manager.get_vars(host=host)
-                hosts.append(Host(host.name, role, places.get(host.name, Place(path)), written, {}))
-                _resolve(Templar(loader=loader, variables=written), hosts[-1], problems)
+                hosts.append(Host(host.name, role, places.get(host.name, Place(path)), written))
+                problems += _resolve(loader, hosts[-1], secrets)
+                if lost := overridden(loader, inventory, host):
+                    losers[host.name] = Host(host.name, role, hosts[-1].place, written | lost)
+                    _resolve(loader, losers[host.name], secrets)
+        settle(hosts, losers, secrets)
         ours = {host.name for host in hosts}
         for host in inventory.get_hosts():
             groups = [group.name for group in host.get_groups() if group.name != "all"]
@@ -369,49 +354,63 @@ def _load_file(loader: Any, file: Path, problems: list[Problem], secrets: set[st
             return content or {}
         problems.append(Problem(Place(file), "must be a mapping, as `name: value`"))
     except (AnsibleError, OSError, RecursionError, ValueError) as error:
-        place = _origin(getattr(error, "obj", None)) or Place(file)
+        place = origin(getattr(error, "obj", None)) or Place(file)
         if encrypted and "vault" in str(error).lower():
-            text = f"is encrypted with ansible-vault, and no password that Ansible knows opens it; {HINT}"
-            problems += [Problem(place, text)] if text not in {problem.text for problem in problems} else []
+            problems += [Problem(place, LOCKED)] if LOCKED not in {problem.text for problem in problems} else []
             return {}
-        reason = re.sub(r"(?<!key )'..+'", "…", " ".join(str(error).split()))  # what is quoted may be a password
+        # What is quoted may be a password.
+        reason = re.sub(r"""(?<!key )(['"])..+\1""", "…", " ".join(str(error).split()))
         problems.append(Problem(place, f"cannot be read: {reason}"))
     return {}
 
 
-def _resolve(templar: Any, host: Host, problems: list[Problem]) -> None:
-    """Fill in the values of the variables that cpkit reads."""
+def _resolve(loader: Any, host: Host, secrets: Collection[str]) -> list[Problem]:
+    """Fill in the values of the variables that cpkit reads, and check the passwords that only Ansible reads."""
     from ansible.errors import AnsibleError
+    from ansible.template import Templar
 
-    for name in set(host.written) & set(READ):
-        try:
-            # Through JSON, to get rid of Ansible's own types.
-            host.values[name] = json.loads(json.dumps(templar.template(host.written[name]), default=str))
-        except (AnsibleError, RecursionError, TypeError, ValueError) as error:
-            problems.append(Problem(host.where(name), f"{name} cannot be read: {' '.join(str(error).split())}"))
+    templar, problems = Templar(loader=loader, variables=host.written), []
+    for name in map(str, host.written):
+        if name not in READ and not (name.startswith("ansible_") and is_secret(name)):
+            continue
+        if altered := [*altered_secrets(host.written, name)]:
+            text = f"{name} has a secret that Ansible would treat as a template; {UNSAFE_HINT}"
+            problems += [Problem(origin(value) or host.where(name), text) for value in altered]
+        elif name in READ:
+            try:
+                # Through JSON, to get rid of Ansible's own types.
+                host.values[name] = json.loads(json.dumps(templar.template(host.written[name]), default=str))
+            except (AnsibleError, RecursionError, TypeError, ValueError) as error:
+                if name not in FORCED:
+                    problems.append(Problem(host.where(name), f"{name} {_unreadable(host, name, error, secrets)}"))
+    return problems
 
 
-def _origin(value: object) -> Place | None:
-    """Return where Ansible's loader read a value."""
-    from ansible._internal._datatag._tags import Origin
+def _unreadable(host: Host, name: str, error: Exception, secrets: Collection[str]) -> str:
+    """Why a variable has no value. Ansible's own message quotes parts of the template, which may be a password."""
+    from ansible.errors import AnsibleTemplateSyntaxError
 
-    origin = value if isinstance(value, Origin) else Origin.get_tag(value)
-    return Place(Path(origin.path), origin.line_num or 0) if origin and origin.path else None
+    parts, message = [*sources(host.written, name)], " ".join(str(error).split())
+    if any(is_locked(value) for value, _ in parts):
+        return LOCKED
+    if isinstance(error, AnsibleTemplateSyntaxError):
+        return f"is not a valid template; {UNSAFE_HINT}"
+    if not any(secret or str(value) in secrets for value, secret in parts):
+        return f"cannot be read: {message}"
+    undefined = re.search(r"'(x|vault)_\w+' is undefined", message)
+    reason = undefined[0] if undefined else "its template fails (the error is hidden, as it may quote a secret)"
+    return f"cannot be read: {reason}; {UNSAFE_HINT}"
 
 
-def _locate(value: Any, place: Place, *route: str | int) -> Place:
-    """Return where the value is written that a route of keys and indexes leads to, or the nearest one around it."""
-    for part in route:
-        if isinstance(value, dict):  # true, false and null carry no line, but their keys do
-            place = next((found for key in value if key == part and (found := _origin(key))), place)
-        try:
-            value = value[part]
-        except (LookupError, TypeError):
-            break
-        found = _origin(value)
-        if found and not (isinstance(value, dict | list) and found.file == place.file):  # they begin a line further on
-            place = found
-    return place
+def _strip_passwords(host: Host) -> None:
+    """Drop the line break that `|` or echo leaves after a password; sudo would pass it on as a command's input."""
+    logins = host.values.get(LOGINS)
+    entries = [(name, host.values, name) for name in PASSWORDS]
+    entries += [(LOGINS, login, "password") for login in (logins.values() if isinstance(logins, dict) else ())]
+    for name, mapping, key in entries:
+        if isinstance(mapping, dict) and isinstance(mapping.get(key), str) and mapping[key].endswith("\n"):
+            mapping[key] = mapping[key].rstrip("\r\n")
+            host.warn(name, f"the line break after a password in {name} is ignored")
 
 
 def _check_groups(path: Path, document: dict[str, Any], problems: list[Problem]) -> dict[str, Place]:
@@ -426,16 +425,16 @@ def _check_groups(path: Path, document: dict[str, Any], problems: list[Problem])
     try:
         HOSTS_FILE.validate_python(document)
     except ValidationError as error:
-        _explain(error, partial(_locate, document, Place(path)), problems)
+        _explain(error, partial(locate, document, Place(path)), problems)
         return {}
     groups = list(_groups(document))
     names = [str(name) for name, _ in groups]
     for role in set(ROLES) - set(names):
         for close in get_close_matches(role, names, n=1, cutoff=0.8):
-            place = next(_origin(name) for name, _ in groups if name == close)
+            place = next(origin(name) for name, _ in groups if name == close)
             problems.append(Problem(place or Place(path), f"unknown group '{close}'; did you mean '{role}'?"))
     hosts = [host for _, body in groups for host in body.get("hosts") or {}]
-    return {host: _origin(host) or Place(path) for host in reversed(hosts)}
+    return {host: origin(host) or Place(path) for host in reversed(hosts)}
 
 
 def _groups(groups: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -484,12 +483,21 @@ def _check_hosts(path: Path, hosts: list[Host], left_out: Mapping[str, str], pro
         elif host.role == "worker" and "control_plane" in groups:
             text = f"{host.name} is in two groups; every control-plane node runs a kubelet, too"
             problems.append(Problem(host.place, text))
-        for key in host.written:
-            place = _origin(key)  # what Ansible adds itself was read from no file
-            if place and key in _NOT_READ:
-                problems.append(Problem(place, f"{key} is not read; {_NOT_READ[key]}"))
-            elif place and key not in READ and not str(key).startswith(USERS_OWN) and not knows_variable(str(key)):
-                problems.append(Problem(place, f"unknown variable '{key}'{_instead(host, key)}"))
+        problems += _unknown_variables(host)
+
+
+def _unknown_variables(host: Host) -> Iterator[Problem]:
+    passwords = {origin(key) for key in host.written if is_secret(key)}
+    for key, value in host.written.items():
+        place = origin(key)  # what Ansible adds itself was read from no file
+        if place and key in _NOT_READ:
+            yield Problem(place, f"{key} is not read; {_NOT_READ[key]}")
+        elif not place or key in READ or str(key).startswith(USERS_OWN) or knows_variable(str(key)):
+            continue
+        elif value is None and place in passwords:  # in {…}, the rest of a password becomes a key
+            yield Problem(place, "has a name without a value; put a password with a comma in quotes")
+        else:
+            yield Problem(place, f"unknown variable '{key}'{_instead(host, key)}")
 
 
 def _instead(host: Host, name: Any) -> str:
@@ -501,6 +509,8 @@ def _instead(host: Host, name: Any) -> str:
 
 
 def _node(host: Host, problems: list[Problem]) -> Node | None:
+    override_settings(host)
+    _strip_passwords(host)
     values = {name: value for name, value in host.values.items() if value is not None}
     values = {name: value for name, value in values.items() if name in ConnectionSpec.model_fields}
     try:
@@ -520,11 +530,7 @@ def _node(host: Host, problems: list[Problem]) -> Node | None:
         problems.append(Problem(host.where(name), text))
     if found.ansible_host.startswith("-"):  # Ansible passes it to ssh without `--`
         problems.append(Problem(host.where("ansible_host"), "ansible_host must not start with a dash"))
-    if False in (found.ansible_pipelining, found.ansible_ssh_pipelining):
-        name = "ansible_ssh_pipelining" if found.ansible_pipelining else "ansible_pipelining"
-        text = f"{name} would have Ansible write keys to the disks of nodes; remove it"
-        problems.append(Problem(host.where(name), f"{text}, and requiretty from the rules of sudo there"))
-    jump, options = _ssh_options(host, problems)
+    jump, options = ssh_options(host, problems)
     ssh = SshTarget(
         host=found.ansible_host or host.name,
         port=found.ansible_port,
@@ -538,54 +544,11 @@ def _node(host: Host, problems: list[Problem]) -> Node | None:
     return Node(name=host.name, address=address, role=host.role, ssh=ssh)
 
 
-def _ssh_options(host: Host, problems: list[Problem]) -> tuple[str, tuple[str, ...]]:
-    """The jump hosts, and all other options of ssh: cpkit and Ansible get the same, after those that cpkit needs."""
-    jump, options = "", list[str]()
-    for variable in _SSH_ARGUMENTS:
-        try:
-            found, rest = getopt(_ssh_words(str(host.values.get(variable) or "")), _SSH_FLAGS)
-        except (GetoptError, ValueError) as error:
-            problems.append(Problem(host.where(variable), f"{variable} cannot be used: {error}"))
-            continue
-        if rest:
-            problems.append(Problem(host.where(variable), f"{variable} has more than options of ssh: {rest[0]!r}"))
-        for flag, text in found:
-            name, _, value = text.strip().replace("=", " ", 1).partition(" ") if flag == "-o" else (flag, "", text)
-            if name.lower() in {"-j", "proxyjump"}:
-                jump = jump or value.strip()
-            elif name.lower() == "userknownhostsfile" and value.strip() == "/dev/null":
-                continue  # keys are always checked, so the usual files are needed
-            elif name.lower() in _UNSAFE:
-                problems.append(Problem(host.where(variable), f"{variable} has {name}, {_UNSAFE[name.lower()]}"))
-            else:
-                options += (flag, text) if text else (flag,)
-    return jump, tuple(options)
-
-
-def _ssh_words(arguments: str) -> list[str]:
-    """Split options of ssh into words, as ssh needs them.
-
-    A path with a space stays one without quotes, too: no word can be anything else, as the host follows later.
-    """
-    words: list[str] = []
-    for word in shlex.split(arguments):
-        if not words or word.startswith("-") or re.fullmatch("-[A-Za-z]", words[-1]):
-            words.append(word)
-        else:
-            words[-1] += f" {word}"
-    return [re.sub("(?is)(.*UserKnownHostsFile[ =]+)(.+)", _quote_paths, word) for word in words]
-
-
-def _quote_paths(option: re.Match[str]) -> str:
-    """Quote files of known hosts for ssh."""
-    paths = shlex.split(option[2]) if '"' in option[2] else re.split(r"\s+(?=[/~])", option[2].strip())
-    return option[1] + " ".join(f'"{path}"' if " " in path else path for path in paths)
-
-
 def _spec(path: Path, hosts: list[Host], problems: list[Problem]) -> tuple[ClusterSpec | None, dict[str, Place]]:
     """Validate the cluster's variables; each has the same value for every node that it concerns."""
     values: dict[str, Any] = {}
     owners: dict[str, Host] = {}
+    everywhere = path.parent / "group_vars" / "all.yml"
     for name in ClusterSpec.model_fields:
         concerned = [host for host in hosts if host.role in concerned_roles(name)]
         owner = next((host for host in concerned if name in host.values), None)
@@ -595,11 +558,12 @@ def _spec(path: Path, hosts: list[Host], problems: list[Problem]) -> tuple[Clust
         for host in concerned:
             if host.values.get(name) != values[name] or name not in host.values:
                 text = f"{name} differs between {owner.name} and {host.name}"
-                place = owner.where(name)
+                # Point at the exception, not at what is set for all.
+                for_all = owner.where(name).file.is_relative_to(path.parent / "group_vars" / "all")
+                place = host.where(name) if for_all or owner.where(name).file == everywhere else owner.where(name)
                 problems.append(Problem(place, f"{text}; set it once for the whole cluster, in group_vars/all.yml"))
                 break
 
-    everywhere = path.parent / "group_vars" / "all.yml"
     missing = Place(everywhere if everywhere.is_file() else path)
 
     def where(name: str, *inside: str | int) -> Place:
@@ -612,11 +576,6 @@ def _spec(path: Path, hosts: list[Host], problems: list[Problem]) -> tuple[Clust
     return None, {}
 
 
-def concerned_roles(variable: str) -> tuple[Role, ...]:
-    """The roles of the machines that a variable means something to."""
-    return next((roles for prefix, roles in _CONCERNED.items() if variable.startswith(prefix)), ("control_plane",))
-
-
 def _explain(error: ValidationError, where: Callable[..., Place], problems: list[Problem]) -> None:
     """Turn pydantic's complaints into problems with a place."""
     for item in error.errors(include_url=False):
@@ -627,8 +586,15 @@ def _explain(error: ValidationError, where: Callable[..., Place], problems: list
             continue
         route = [part for part in item["loc"] if part != "[key]"]
         text = _describe(route, item["type"], item["msg"].removeprefix("Value error, "), item["input"])
-        name = ".".join(str(part).partition("=")[0] for part in route)  # a flag with its value is no name
+        if route[0] == LOGINS and route[2:] and route[2] not in {"username", "password"}:  # a part of the password
+            route, text = route[:2], "must have only a username and a password; put the password in quotes"
+        name = ".".join(map(_key_name, route))
         problems.append(Problem(where(*route), f"{name}: {text}" if text.startswith("'") else f"{name} {text}"))
+
+
+def _key_name(key: str | int) -> str:
+    """A key without a value or credentials that were written into it."""
+    return str(key).partition("=")[0].rpartition("@")[2]
 
 
 def _describe(route: list[str | int], kind: str, message: str, value: object) -> str:
@@ -664,7 +630,9 @@ def _mapping(route: list[str | int], value: object) -> str:
     if "hosts" not in route:
         return f"{route[-1]}: {{hosts: …}}"
     names = [route[-1]] if route[-1] != "hosts" else value if isinstance(value, list) else [value]
-    return f"{next(iter(names), 'cp1')}: {{ansible_host: ADDRESS}}"
+    name = str(next(iter(names), ""))
+    plain = re.fullmatch(r"[\w.-]+", name)  # anything else may include variables, and so a password
+    return f"{name if plain else 'cp1'}: {{ansible_host: ADDRESS}}"
 
 
 def _example(name: str, instead: object = None) -> str:

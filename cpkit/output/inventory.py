@@ -9,11 +9,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cpkit.errors import without_secrets
-from cpkit.inventory.load import Inventory, Place
-from cpkit.inventory.spec import PASSWORDS, Node
+from cpkit.inventory.hosts import Place
+from cpkit.inventory.load import Inventory
+from cpkit.inventory.secrets import shown
+from cpkit.inventory.spec import Node
 from cpkit.inventory.template import scalar
-from cpkit.inventory.vault import HIDDEN, hide
 from cpkit.output.health import compact_table
 from cpkit.ssh import route
 
@@ -32,17 +32,21 @@ def inventory_json(inventory: Inventory) -> str:
                 "address": node.address,
                 "ssh": _ssh(node, inventory),
                 "variables": {
-                    name: {"value": _shown(name, value, inventory), **_origin(host.where(name))}
+                    name: {"value": shown(name, value, inventory.secrets), **_origin(host.where(name))}
                     for name, value in host.connection.items()
                 },
             }
             for host, node in inventory.machines
         ],
         "variables": {
-            name: {"value": _shown(name, value, inventory), **_origin(inventory.places.get(name))}
+            name: {"value": shown(name, value, inventory.secrets), **_origin(inventory.places.get(name))}
             for name, value in cluster.spec.model_dump(mode="json").items()
         },
         "left_out": list(cluster.left_out),
+        "warnings": [
+            {"text": warning.text, "file": str(warning.place.file), "line": warning.place.line or None}
+            for warning in inventory.warnings
+        ],
     }
     return json.dumps(document, indent=2, ensure_ascii=False)
 
@@ -95,14 +99,14 @@ def _variables(inventory: Inventory) -> Table:
     found: dict[tuple[str, str, Place], list[str]] = {}
     for host, _ in machines:
         for name, value in host.connection.items():
-            text = _line(_shown(name, value, inventory))
+            text = _line(shown(name, value, inventory.secrets))
             found.setdefault((name, text, host.where(name)), []).append(host.name)
     for (name, text, place), names in sorted(found.items(), key=lambda item: item[0][0]):
         where = f"  {_names(names, len(machines))}" if len(names) < len(machines) else ""
         table.add_row(name, Text.assemble(text, (where, "dim")), _relative(place, folder))
     for name, value in inventory.cluster.spec.model_dump(mode="json").items():
         if name in inventory.places:
-            table.add_row(name, _line(_shown(name, value, inventory)), _relative(inventory.places[name], folder))
+            table.add_row(name, _line(shown(name, value, inventory.secrets)), _relative(inventory.places[name], folder))
     return table
 
 
@@ -119,18 +123,6 @@ def _folding_table(*columns: str) -> Table:
     table = compact_table(*columns)
     table.columns[1].no_wrap, table.columns[1].overflow = False, "fold"
     return table
-
-
-def _shown(name: str, value: Any, inventory: Inventory) -> Any:
-    """A value without the passwords in it, and without what was encrypted."""
-    if name in {*PASSWORDS, "password"}:
-        return HIDDEN
-    if isinstance(value, dict):
-        return {key: _shown(key, each, inventory) for key, each in value.items()}
-    if isinstance(value, list):
-        return [_shown(name, each, inventory) for each in value]
-    text = hide(without_secrets(str(value)), inventory.secrets)
-    return value if text == str(value) else text
 
 
 def _line(value: Any) -> str:
@@ -166,5 +158,4 @@ def _ssh(node: Node, inventory: Inventory) -> dict[str, Any]:
         "known_hosts": [str(path) for path in last.known_hosts],
         "sudo": node.ssh.become,
     }
-    shown: dict[str, Any] = _shown("ssh", way, inventory)
-    return shown
+    return dict(shown("ssh", way, inventory.secrets))

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from cpkit.inventory.load import concerned_roles
+from cpkit.inventory.hosts import concerned_roles
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.paths import ansible_root
 
@@ -57,4 +57,4 @@ def test_a_variable_is_checked_for_every_machine_that_its_role_changes(playbook:
     for play in plays(playbook):
         for role in {step.partition("/")[0] for step in steps(play)}:
             for name in (name for name in names if name.startswith(f"{role}_")):
-                assert groups(play) <= set(concerned_roles(name)), f"add {role}_ to _CONCERNED in inventory/load.py"
+                assert groups(play) <= set(concerned_roles(name)), f"add {role}_ to _CONCERNED in inventory/hosts.py"

@@ -29,7 +29,7 @@ else:
 
 
 @cache
-def ssh_variables(hosts_file: str, name: str) -> dict[str, str]:
+def ssh_variables(hosts_file: str, name: str) -> dict[str, str | bool]:
     node = next(node for _, node in read_once(hosts_file).machines if node.name == name)
     return ansible_variables(node.ssh)
 

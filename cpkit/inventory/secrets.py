@@ -1,0 +1,97 @@
+"""Recognize the secrets in an inventory, so that they are neither printed nor altered by Jinja."""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from functools import lru_cache
+from typing import Any
+
+from jinja2 import Environment, TemplateSyntaxError, nodes
+
+from cpkit.errors import without_secrets
+from cpkit.inventory.spec import may_be_template
+from cpkit.inventory.vault import HIDDEN, hide
+
+LOGINS = "containerd_registry_logins"
+UNSAFE_HINT = 'if it is literal text, write it as !unsafe "…" or encrypt it with ansible-vault encrypt_string'
+_SENSITIVE = (
+    r"(?:(?<![a-z])(?:pass|pw|sig)|pass(?:word|wd|phrase)|secret|token|signature|(?:secret|access|api)[-_]?key)"
+)
+_SECRET_NAME = re.compile(rf"(?i){_SENSITIVE}$")
+# What comes before a secret inside a string, and the secret: in a URL, as NAME=VALUE, or in a ProxyCommand.
+_EMBEDDED = re.compile(
+    rf"(?i)(https?://)[^/\s]+(?=@)|((?:{_SENSITIVE}|[?&]key)=|proxy-?auth[ =]|sshpass -p ?)(?:'[^']*'|[^\s&]+)"
+)
+_URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
+
+
+def is_secret(name: object) -> bool:
+    """Whether a variable, flag or key is named like a secret."""
+    return bool(_SECRET_NAME.search(str(name)))
+
+
+def redact(text: str, encrypted: Collection[str]) -> str:
+    """A text without credentials, and without what was encrypted with ansible-vault."""
+    text = without_secrets(hide(text, encrypted))
+    return _EMBEDDED.sub(lambda match: f"{match[1] or match[2]}{HIDDEN}", text)
+
+
+def shown(name: str, value: Any, encrypted: Collection[str]) -> Any:
+    """A variable's value as it may be printed."""
+    if is_secret(name) and value != "" and not isinstance(value, bool):
+        return HIDDEN
+    if isinstance(value, dict):
+        return {key: shown(key, item, encrypted) for key, item in value.items()}
+    if isinstance(value, list):
+        return [shown(name, item, encrypted) for item in value]
+    text = redact(str(value), encrypted)
+    return value if text == str(value) else text
+
+
+def sources(variables: Mapping[str, Any], name: str) -> Iterator[tuple[Any, bool]]:
+    """Every scalar that a variable is made from, also through templates, and whether it holds a secret."""
+    from ansible.template import is_trusted_as_template
+
+    pending, seen = [(variables[name], is_secret(name) or name == LOGINS)], set()
+    while pending:
+        value, secret = pending.pop()
+        if (id(value), secret) in seen:
+            continue
+        seen.add((id(value), secret))
+        if isinstance(value, dict):
+            pending += [(item, secret or is_secret(key)) for key, item in value.items()]
+        elif isinstance(value, list):
+            pending += [(item, secret) for item in value]
+        elif is_trusted_as_template(value) and may_be_template(value):
+            secret = secret or bool(_EMBEDDED.search(value) or _URL_LOGIN.search(value))
+            used = [word for word in re.findall(r"\w+", value) if word in variables]
+            pending += [(variables[word], secret or is_secret(word)) for word in used]
+            yield value, secret
+        elif not isinstance(value, Mapping):  # hostvars would evaluate every variable of every host
+            yield value, secret
+
+
+def altered_secrets(variables: Mapping[str, Any], name: str) -> Iterator[str]:
+    """The secrets in a variable that Ansible would take for templates by accident."""
+    from ansible.template import is_trusted_as_template
+
+    for value, secret in sources(variables, name):
+        if secret and is_trusted_as_template(value) and _is_accidental_template(str(value)):
+            yield value
+
+
+@lru_cache(maxsize=1024)  # most hosts have the same variables
+def _is_accidental_template(text: str) -> bool:
+    """Whether Jinja would reject a string, or change it without inserting anything: `a{%b`, `a{#b#}c`, `a{{1}}b`."""
+    header = text.startswith("#jinja2:")
+    if not header and not re.search("{[{%#]", text):
+        return False
+    jinja = Environment()  # noqa: S701 - it renders nothing
+    try:
+        tokens = [*jinja.lex(text)]
+        inserts = jinja.parse(text).find(nodes.Name)
+    except TemplateSyntaxError:
+        return True
+    kinds = {kind for _, kind, token in tokens if token.strip()}
+    if {"comment_begin", "data"} <= kinds:
+        return True
+    return not inserts and (header or not kinds & {"string", "raw_begin"})  # these two escape a delimiter
