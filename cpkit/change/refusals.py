@@ -4,7 +4,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from cpkit.change.components import KUBERNETES
-from cpkit.change.kubelets import RELAX_BUDGET, UNITS, HeldPod, Pod, read_held_pods, read_pods, runs_pods
+from cpkit.change.kubelets import UNITS, drainable
+from cpkit.change.workloads import ClosedBudget, Pod, budgets_on, read_closed_budgets, read_pods
 from cpkit.errors import Refused, Unreachable
 from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, other_provider
@@ -45,19 +46,13 @@ def refuse_bare_pods(pods: Iterable[Pod], nodes: Collection[str]) -> Iterator[Re
         yield Refusal("pods", text, f"{hint} {' '.join(names)}", node)
 
 
-def refuse_held_pods(held: Iterable[HeldPod], nodes: Collection[str]) -> Iterator[Refusal]:
-    """PodDisruptionBudgets that never let a Pod go from Nodes that are to be drained; one Pod stands for all."""
-    lasting = {(each.namespace, each.budget): each for each in held if each.node in nodes and not each.waits}
-    for each in lasting.values():
-        yield Refusal("budgets", f"it cannot be drained: {each.words}", RELAX_BUDGET, each.node)
-
-
-def require_drainable(cluster: Cluster, snapshot: Snapshot, nodes: Collection[str]) -> None:
-    """Refuse to remove nodes of which the drain would fail."""
-    if serving := [name for name in nodes if runs_pods(snapshot, name)]:
-        see = "kubectl get pods --all-namespaces --output wide"
-        refused = [*refuse_bare_pods(read_pods(cluster), serving), *refuse_held_pods(read_held_pods(cluster), serving)]
-        raise_refusals(refused, see)
+def plan_drain(cluster: Cluster, snapshot: Snapshot, nodes: Collection[str]) -> tuple[ClosedBudget, ...]:
+    """Refuse nodes whose drain is certain to fail, and return the budgets that it would have to wait for."""
+    serving = drainable(snapshot, nodes)
+    if not serving:
+        return ()
+    raise_refusals([*refuse_bare_pods(read_pods(cluster), serving)], "kubectl get pods --all-namespaces --output wide")
+    return budgets_on(read_closed_budgets(cluster), serving)
 
 
 def require_one_etcd(cluster: Cluster) -> None:

@@ -1,5 +1,6 @@
 """cpkit node add, remove and replace."""
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -8,6 +9,7 @@ from cpkit.cli import complete
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
+    DrainTimeoutOption,
     DryRunOption,
     IgnoreOption,
     InventoryOption,
@@ -76,6 +78,7 @@ def remove(
         list[str], typer.Argument(metavar="NODE...", help="Nodes of the inventory.", autocompletion=complete.nodes)
     ],
     *,
+    drain_timeout: DrainTimeoutOption = None,
     allow_degraded: AllowDegradedOption = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
@@ -90,7 +93,9 @@ def remove(
     from cpkit.operations.nodes.control_plane import remove_nodes
     from cpkit.operations.nodes.workers import remove_workers
 
-    options = NodeOptions(tuple(dict.fromkeys(nodes)), allow_degraded=allow_degraded, dry_run=dry_run)
+    options = NodeOptions(
+        tuple(dict.fromkeys(nodes)), allow_degraded=allow_degraded, drain_timeout=drain_timeout, dry_run=dry_run
+    )
     operation = remove_workers if _are_workers(inventory, options.nodes) else remove_nodes
     _change_nodes(operation, inventory, options, output, ask=ask_become_pass, yes=yes)
 
@@ -114,6 +119,7 @@ def replace(
     abandon_data: Annotated[
         bool, typer.Option("--abandon-data", help="Move damaged etcd data aside and start empty.")
     ] = False,
+    drain_timeout: DrainTimeoutOption = None,
     ignore: IgnoreOption = None,
     allow_degraded: AllowDegradedOption = False,
     yes: YesOption = False,
@@ -134,6 +140,7 @@ def replace(
         (node,),
         address,
         abandon_data=abandon_data,
+        drain_timeout=drain_timeout,
         allow_degraded=allow_degraded,
         ignore=split_names(ignore),
         dry_run=dry_run,
@@ -184,5 +191,6 @@ def _change_nodes(
         summary=done.tolerance,
         availability=done.availability,
         warning=done.warning,
+        budgets=[asdict(budget) for budget in done.budgets],
         directory=done.directory,
     )

@@ -47,6 +47,18 @@ IgnoreOption = Annotated[
 AllowDegradedOption = Annotated[
     bool, typer.Option("--allow-degraded", help="Allow other unhealthy nodes; quorum is kept in any case.")
 ]
+DrainTimeoutOption = Annotated[
+    int | None,
+    typer.Option(
+        "--drain-timeout",
+        metavar="SECONDS",
+        min=1,
+        max=7 * 86400,
+        envvar="CPKIT_DRAIN_TIMEOUT",
+        help="How long to wait for Pods to be evicted before uncordoning the node and stopping.",
+        show_default="600 per node, plus the Pods' longest grace period",
+    ),
+]
 
 
 class Command(TyperCommand):

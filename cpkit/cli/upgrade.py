@@ -9,6 +9,7 @@ import typer
 
 from cpkit.cli.options import (
     AskBecomePassOption,
+    DrainTimeoutOption,
     DryRunOption,
     InventoryOption,
     OutputFormat,
@@ -188,6 +189,7 @@ def rolling(
     only: OnlyOption = None,
     rollback_safe: RollbackSafeOption = False,
     max_unavailable: MaxUnavailableOption = 1,
+    drain_timeout: DrainTimeoutOption = None,
     no_backup: NoBackupOption = False,
     discard_changes: DiscardOption = False,
     yes: YesOption = False,
@@ -216,6 +218,7 @@ def rolling(
         dry_run=dry_run,
         rollback_safe=rollback_safe,
         max_unavailable=max_unavailable,
+        drain_timeout=drain_timeout,
         discard_changes=discard_changes,
     )
     run_upgrade(inventory, options, output, ask=ask_become_pass, yes=yes)
@@ -228,6 +231,7 @@ def finalize(
     inventory: InventoryOption,
     *,
     max_unavailable: MaxUnavailableOption = 1,
+    drain_timeout: DrainTimeoutOption = None,
     no_backup: NoBackupOption = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
@@ -241,7 +245,13 @@ def finalize(
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
-    options = UpgradeOptions(no_backup=no_backup, dry_run=dry_run, aim="finalize", max_unavailable=max_unavailable)
+    options = UpgradeOptions(
+        no_backup=no_backup,
+        dry_run=dry_run,
+        aim="finalize",
+        max_unavailable=max_unavailable,
+        drain_timeout=drain_timeout,
+    )
     run_upgrade(inventory, options, output, ask=ask_become_pass, yes=yes)
 
 
@@ -261,6 +271,7 @@ def rollback(
     ] = "",
     etcd: EtcdOption = "",
     max_unavailable: MaxUnavailableOption = 1,
+    drain_timeout: DrainTimeoutOption = None,
     no_backup: NoBackupOption = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
@@ -276,6 +287,12 @@ def rollback(
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
     options = UpgradeOptions(
-        to, etcd, no_backup=no_backup, dry_run=dry_run, aim="rollback", max_unavailable=max_unavailable
+        to,
+        etcd,
+        no_backup=no_backup,
+        dry_run=dry_run,
+        aim="rollback",
+        max_unavailable=max_unavailable,
+        drain_timeout=drain_timeout,
     )
     run_upgrade(inventory, options, output, ask=ask_become_pass, yes=yes)

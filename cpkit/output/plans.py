@@ -67,7 +67,7 @@ def upgrade_page(plan: UpgradePlan) -> RenderableType:
     table = Table("node", *COMPONENTS, box=box.SIMPLE_HEAD, header_style="dim", pad_edge=False)
     for node in dict.fromkeys(change.node for change in plan.changes):
         table.add_row(Text(node, "bold"), *(_version_cell(each) for each in plan.changes if each.node == node))
-    title = Text(head, "bold red" if plan.refusals else "bold green")
+    title = Text(head, "bold red" if plan.refusals else "bold yellow" if plan.budgets else "bold green")
     return Group(title, table, *(Text(line, _style(line)) for line in rest if line))
 
 
@@ -87,6 +87,7 @@ def upgrade_json(plan: UpgradePlan) -> dict[str, Any]:
         "changes": [asdict(change) for change in plan.changes],
         "rounds": [asdict(each) for each in plan.rounds],
         "kubelets": list(plan.kubelets),
+        "budgets": [asdict(budget) for budget in plan.budgets],
         "left": list(plan.left),
         "then": [_target_json(target) for target in plan.then],
         "remarks": list(plan.remarks),

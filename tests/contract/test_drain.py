@@ -8,16 +8,18 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import pytest
 
 from cpkit import kube
+from cpkit.change import drain as draining
 from cpkit.change import kubelets
-from cpkit.change.kubelets import drain
-from cpkit.change.refusals import refuse_held_pods, require_drainable
+from cpkit.change.drain import drain
+from cpkit.change.refusals import plan_drain
 from cpkit.change.rolling import Halt
-from cpkit.errors import CpkitError, Refused
+from cpkit.change.workloads import ClosedBudget, read_closed_budgets
+from cpkit.errors import CpkitError, Interrupted, Refused
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Cluster
 from cpkit.operations.upgrade.api_facts import ApiFacts, advise, read_broken_conversions
@@ -27,9 +29,6 @@ from cpkit.waiting import wait_for
 from tests.contract import control_plane
 from tests.contract.sshd import Sshd
 from tests.unit.health_snapshots import captured
-
-if TYPE_CHECKING:
-    from cpkit.change.plays import Plays
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +82,7 @@ def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.C
         api.kubectl("create", "--filename=-", stdin=each)
     api.kubectl("patch", "pod", "ended", "--subresource=status", '--patch={"status": {"phase": "Succeeded"}}')
     with pytest.raises(Refused, match="no controller would start bare and owned of default again") as refused:
-        require_drainable(cluster, captured("healthy"), ["wk1"])
+        plan_drain(cluster, captured("healthy"), ["wk1"])
     assert refused.value.node == "wk1"
     assert "kubectl delete pod --namespace default bare owned\n" in refused.value.hint
     with pytest.raises(Refused, match="default/bare, default/owned"):  # so kubectl says as well
@@ -100,20 +99,12 @@ def create_budget(api: control_plane.Cluster, name: str, selector: dict[str, Any
     api.kubectl("patch", "poddisruptionbudget", name, "--subresource=status", "--type=merge", f"--patch={patch}")
 
 
-def test_budgets_that_allow_no_eviction_are_named_before_a_drain(
-    api: control_plane.Cluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_budgets_that_allow_no_eviction_are_named_before_a_drain(api: control_plane.Cluster, cluster: Cluster) -> None:
     create_node(api, "wk2")
     owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "uid": "3-4", "controller": True}
-    kinds = dict.fromkeys(("db", "queue", "agent", "cache", "mail"), "StatefulSet") | {"agent": "DaemonSet"}
-    labels = {"app": "mail"}
-    template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "mail", "image": "mail:1"}]}}
-    spec = {"replicas": 2, "serviceName": "mail", "selector": {"matchLabels": labels}, "template": template}
-    mail = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "mail"}, "spec": spec}
-    api.kubectl("create", "--filename=-", stdin=json.dumps(mail))
-    uids = {"mail": api.kubectl("get", "statefulset", "mail", "--output=jsonpath={.metadata.uid}")}
+    kinds = dict.fromkeys(("db", "queue", "agent", "cache"), "StatefulSet") | {"agent": "DaemonSet"}
     for name, kind in kinds.items():
-        made = pod(f"{name}-0", "wk2", owner={**owner, "name": name, "kind": kind, "uid": uids.get(name, "3-4")})
+        made = pod(f"{name}-0", "wk2", owner={**owner, "name": name, "kind": kind})
         api.kubectl("create", "--filename=-", stdin=made)
         status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
         patch = json.dumps({"status": status})
@@ -124,23 +115,67 @@ def test_budgets_that_allow_no_eviction_are_named_before_a_drain(
     create_budget(api, "open", {"matchLabels": {"app": "cache"}}, disruptionsAllowed=1)
     create_budget(api, "outdated", {"matchLabels": {"app": "cache"}}, observedGeneration=0)
     create_budget(api, "waiting", {"matchLabels": {"app": "cache"}}, currentHealthy=1)
-    # Its other Pod does not exist yet.
-    create_budget(api, "incomplete", {"matchLabels": labels}, currentHealthy=1, desiredHealthy=1, expectedPods=1)
-    held = kubelets.read_held_pods(cluster)
-    assert {(each.budget, each.name, each.waits) for each in held} == {
-        ("labelled", "db-0", False),
-        ("expressed", "queue-0", False),
-        ("waiting", "cache-0", True),
-        ("incomplete", "mail-0", True),
+    assert set(read_closed_budgets(cluster)) == {
+        ClosedBudget("default", "labelled", "wk2", "db-0"),
+        ClosedBudget("default", "expressed", "wk2", "queue-0"),
+        ClosedBudget("default", "waiting", "wk2", "cache-0"),
     }
-    found = [*refuse_held_pods(held, ["wk2"])]
-    assert found[0].text == "it cannot be drained: the PodDisruptionBudget labelled in default does not let db-0 go"
-    assert [each.node for each in found] == ["wk2", "wk2"]
-    assert not [*refuse_held_pods(held, ["wk1"])]
-    monkeypatch.setattr(kubelets, "DRAIN_TIMEOUT", 2.0)
-    with pytest.raises(Refused, match="it cannot be drained"):
-        drain(cluster, ["wk2"], TextView(), selector="app=db")
-    assert "the PodDisruptionBudget labelled in default does not let db-0 go yet" in "".join(capsys.readouterr())
+    assert len(plan_drain(cluster, captured("healthy"), ["wk2"])) == 3, "reported, not refused"
+
+
+def protected_node(api, name):
+    """Create a node with one Pod of a custom controller, under a closed budget of the same name."""
+    create_node(api, name)
+    owner = {"apiVersion": "example.org/v1", "kind": "Database", "name": name, "uid": "5-6", "controller": True}
+    api.kubectl("create", "--filename=-", stdin=pod(name, name, owner=owner))
+    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    api.kubectl("patch", "pod", name, "--subresource=status", f"--patch={json.dumps({'status': status})}")
+    create_budget(api, name, {"matchLabels": {"app": name}}, currentHealthy=1, desiredHealthy=1, expectedPods=1)
+
+
+def is_cordoned(api, name):
+    return api.kubectl("get", "node", name, "--output=jsonpath={.spec.unschedulable}") == "true"
+
+
+def pod_exists(api, name):
+    return bool(api.kubectl("get", "pod", name, "--ignore-not-found", "--output=name"))
+
+
+def test_a_drain_waits_for_an_operator_to_open_its_budget_after_the_cordon(api, cluster, monkeypatch):
+    protected_node(api, "store")
+    attempts, evict = [], draining._evict
+    monkeypatch.setattr(draining, "ATTEMPT_TIMEOUT", 1.0)
+    monkeypatch.setattr(draining, "_evict", lambda *words: attempts.append(evict(*words)) or attempts[-1])
+    with ThreadPoolExecutor() as pool:
+        done = pool.submit(drain, cluster, ["store"], TextView(), timeout=120)
+        assert wait_for(lambda: attempts, bool, timeout=60)[0], "the first attempt is blocked"
+        assert is_cordoned(api, "store")
+        assert pod_exists(api, "store")
+        api.kubectl("delete", "poddisruptionbudget", "store")
+        done.result()
+    assert not pod_exists(api, "store")
+    assert is_cordoned(api, "store")
+
+
+def test_a_timeout_evicts_nothing_and_uncordons_only_what_cpkit_cordoned(api, cluster):
+    protected_node(api, "held")
+    create_node(api, "parked")
+    api.kubectl("cordon", "parked")
+    with pytest.raises(Refused, match="PodDisruptionBudget default/held") as refused:
+        drain(cluster, ["parked", "held"], TextView(), timeout=2)
+    assert refused.value.node == "held"
+    assert "--drain-timeout" in refused.value.hint
+    assert pod_exists(api, "held")
+    assert (is_cordoned(api, "held"), is_cordoned(api, "parked")) == (False, True)
+
+
+def test_ctrl_c_ends_the_wait_for_a_budget_and_uncordons(api, cluster, monkeypatch):
+    protected_node(api, "halted")
+    monkeypatch.setattr(draining, "ATTEMPT_TIMEOUT", 1.0)
+    with pytest.raises(Interrupted):
+        drain(cluster, ["halted"], TextView(), halt=Halt(asked=True))
+    assert pod_exists(api, "halted")
+    assert not is_cordoned(api, "halted")
 
 
 def test_no_other_node_is_drained_while_evicted_pods_are_missing(
@@ -168,14 +203,13 @@ def test_no_other_node_is_drained_while_evicted_pods_are_missing(
         count_ready(1)
         changed.append(limit)
 
-    def upgrade(*names: str) -> None:
+    def upgrade(*names: str, timeout: float = 3) -> None:
         plays = SimpleNamespace(cluster=cluster, play=play, listener=TextView(), step=lambda *_, **_more: nullcontext())
-        kubelets.change_kubelets(cast("Plays", plays), names, Halt(), {}, verb="Upgrade", at_once=1)
+        kubelets.change_kubelets(plays, names, Halt(), {}, verb="Upgrade", at_once=1, drain_timeout=timeout)
 
     monkeypatch.setattr(kubelets, "require_ready", lambda *_words: None)  # no kubelet runs here
-    monkeypatch.setattr(kubelets, "EVICTED_TIMEOUT", 1.0)
     count_ready(2)
-    missing = r"since node1 was drained, Pods are missing: ReplicaSet shop of default \(1 of 2\)"
+    missing = r"node1 .* ReplicaSet default/shop \(1 of 2"
     with pytest.raises(CpkitError, match=missing):
         upgrade("node1", "node2")
     with pytest.raises(CpkitError, match=missing):
@@ -184,9 +218,8 @@ def test_no_other_node_is_drained_while_evicted_pods_are_missing(
     assert "cpkit/retry" not in api.kubectl("get", "replicaset", "shop", "--output=json")
     assert api.kubectl("get", "pods", "--selector=app=shop", "--output=name").split() == ["pod/shop-2"]
     count_ready(2)
-    monkeypatch.setattr(kubelets, "EVICTED_TIMEOUT", 20.0)
     with ThreadPoolExecutor() as controller:  # starts the Pod again while this waits for it
-        done = controller.submit(upgrade, "node2")
+        done = controller.submit(upgrade, "node2", timeout=60)
         wait_for(lambda: changed, lambda seen: len(seen) == 2, timeout=20)
         count_ready(2)
         done.result()

@@ -1,23 +1,20 @@
-"""Judge workers that do not answer, and drains that do not end."""
+"""Unreachable workers, and what a plan reports about drains."""
 
-import json
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
-from cpkit.change import kubelets
-from cpkit.change.kubelets import HeldPod, Pod
+from cpkit.change.kubelets import drainable
 from cpkit.change.stage import refuse_taken_names
-from cpkit.errors import CpkitError, Refused, Unreachable
+from cpkit.change.workloads import ClosedBudget, Pod
+from cpkit.errors import Refused, Unreachable
 from cpkit.inventory.spec import Cluster, ClusterSpec, Endpoint
 from cpkit.operations.nodes.state import refuse_unreachable_but_alive
 from cpkit.operations.rotate_ca import plan_ca_rotation
 from cpkit.operations.upgrade import plan
 from cpkit.operations.upgrade.api_facts import ApiFacts
 from cpkit.operations.upgrade.refusals import refuse_silent_workers
-from cpkit.output.progress import TextView
-from cpkit.snapshot.model import DRAINED
+from cpkit.output.plans import upgrade_json
 from tests.unit.health_snapshots import Raw, captured, host, snapshot_with, unreachable
 
 
@@ -47,24 +44,30 @@ def test_an_upgrade_does_not_begin_while_a_worker_does_not_answer() -> None:
     assert "cpkit node remove wk1" in refusal.hint
 
 
-def test_an_upgrade_does_not_begin_with_pods_that_a_drain_would_not_evict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only if it upgrades their Node's kubelet, too."""
+@pytest.mark.parametrize("drains", [True, False])
+def test_a_bare_pod_refuses_an_upgrade_and_a_closed_budget_only_warns(monkeypatch, drains):
+    """Both matter only if the run upgrades the kubelets."""
     pods = [Pod("shop", name, "wk1", controller, "Running", "30") for name, controller in (("bare", ""), ("web", "1"))]
+    budgets = [ClosedBudget("shop", "db", "wk1", "db-0"), ClosedBudget("shop", "db", "elsewhere", "db-1")]
     monkeypatch.setattr(plan, "collect", lambda _cluster: captured("healthy"))
-    held = [HeldPod("wk1", "shop", f"{name}-0", name, waits=name == "cache") for name in ("db", "cache")]
-    monkeypatch.setattr(plan, "read_api_facts", lambda _cluster: ApiFacts(pods=pods, held=held))
+    monkeypatch.setattr(plan, "read_api_facts", lambda _cluster: ApiFacts(pods=pods, budgets=budgets))
     spec = ClusterSpec(cluster_name="prod", cluster_endpoint="192.0.2.1")
     cluster = Cluster(Path("hosts.yml"), spec, (), (), Endpoint("192.0.2.1", 6443))
+    report = upgrade_json(plan.read_and_plan(cluster, plan.UpgradeOptions("1.37", rollback_safe=not drains))[1])
+    about_drains = [(one["rule"], one["node"]) for one in report["refusals"] if one["rule"] in {"pods", "budgets"}]
+    assert about_drains == [("pods", "wk1")] * drains
+    assert report["budgets"] == [{"namespace": "shop", "name": "db", "node": "wk1", "pod": "db-0"}] * drains
+    assert any("shop/db" in remark for remark in report["remarks"]) is drains
 
-    def refusals(to: str, *, rollback_safe: bool = False) -> list[str]:
-        _, found = plan.read_and_plan(cluster, plan.UpgradeOptions(to, rollback_safe=rollback_safe))
-        assert any("PodDisruptionBudget cache in shop" in each for each in found.remarks) is not rollback_safe
-        return [each.text for each in found.refusals if each.rule in {"pods", "budgets"}]
 
-    bare, budget = refusals("1.37")
-    assert "no controller would start bare of shop again" in bare
-    assert "PodDisruptionBudget db in shop does not let db-0 go" in budget
-    assert not refusals("1.37", rollback_safe=True)
+def test_a_node_is_drained_as_long_as_its_kubelet_can_terminate_pods():
+    def stop(unit):
+        return lambda raw: host(raw, "cp2")["units"].pop(unit)
+
+    assert drainable(snapshot_with(stop("etcd"), stop("kube-apiserver")), ["cp2"]) == ["cp2"]
+    assert not drainable(snapshot_with(stop("kubelet")), ["cp2"])
+    assert not drainable(snapshot_with(unreachable("cp2")), ["cp2"]), "its Node object is Ready for another 50 s"
+    assert not drainable(snapshot_with(not_ready), ["wk1"])
 
 
 def test_a_ca_is_not_replaced_while_a_worker_would_not_get_the_new_one() -> None:
@@ -73,43 +76,3 @@ def test_a_ca_is_not_replaced_while_a_worker_would_not_get_the_new_one() -> None
         plan_ca_rotation(snapshot, ("cluster",))
     assert "cpkit node remove wk1" in raised.value.hint
     assert plan_ca_rotation(snapshot, ("etcd",)).names == ("etcd",)
-
-
-def listed(kind: str, name: str, **more: Any) -> dict[str, Any]:
-    return {"kind": kind, "metadata": {"name": name, **more.pop("metadata", {})}, **more}
-
-
-def budget(name: str, app: str, allowed: int = 0) -> dict[str, Any]:
-    selector = {"matchExpressions": [{"key": "app", "operator": "In", "values": [app]}]}
-    spec, status = {"selector": selector}, {"disruptionsAllowed": allowed}
-    return listed("PodDisruptionBudget", name, spec=spec, status=status)
-
-
-def test_a_drain_that_a_budget_blocks_names_it_and_lets_pods_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    """kubectl also tells of Pods that only had to wait a moment."""
-    line = 'error when evicting pods/"{}" -n "shop" (will retry after 5s): Cannot evict pod as it would violate the '
-    said = "".join(f"{line.format(pod)}pod's disruption budget.\n" for pod in ("web-1", "db-0"))
-    pods = [listed("Pod", name, metadata={"labels": {"app": name[:-2]}}) for name in ("web-1", "db-0")]
-    drained = listed("Node", "wk1", metadata={"annotations": {DRAINED: "true"}}, spec={})
-    answers: dict[tuple[str, ...], Any] = {
-        ("get", "nodes"): {"items": [drained]},
-        ("get", "poddisruptionbudgets"): {"items": []},
-        ("get", "pods,poddisruptionbudgets"): {
-            "items": [*pods, budget("web", "web"), budget("db", "db"), budget("loose", "db", allowed=1)]
-        },
-    }
-    calls = []
-
-    def kubectl(_cluster: object, *words: str, **_options: object) -> str:
-        calls.append(words)
-        if words[0] == "drain":
-            raise CpkitError(said)
-        if words[:2] == ("get", "pods"):
-            return "shop\tdb-0\twk1\tuid\tRunning\t30\nshop\tdb-1\t\tuid\tPending\t30\n"
-        return json.dumps(answers[words[:2]]) if words[:2] in answers else ""
-
-    monkeypatch.setattr(kubelets, "kubectl", kubectl)
-    with pytest.raises(Refused, match="PodDisruptionBudget db in shop does not let db-0 go"):
-        kubelets.drain(cast("Cluster", None), ["wk1"], TextView())
-    changes = [json.loads(words[-1].removeprefix("--patch="))["spec"] for words in calls if words[0] == "patch"]
-    assert changes == [{"unschedulable": True}, {"unschedulable": False}]

@@ -6,9 +6,12 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from cpkit.change.drain import budget_warnings, drain
 from cpkit.change.frame import monitored, open_change
+from cpkit.change.kubelets import drainable
 from cpkit.change.plays import Plays
 from cpkit.change.preflight import require_preflight
+from cpkit.change.workloads import ClosedBudget
 from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, UsageError
 from cpkit.health.checks import Finding, raise_blocking, wait_until_healthy
@@ -35,6 +38,7 @@ class NodeOptions:
     allow_degraded: bool = False
     ignore: frozenset[str] = frozenset()
     dry_run: bool = False
+    drain_timeout: float | None = None  # seconds
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,7 @@ class NodeResult:
     availability: str = ""
     warning: str = ""
     directory: Path | None = None
+    budgets: tuple[ClosedBudget, ...] = ()  # that were closed when the plan was made
 
 
 def parse_nodes(given: Sequence[str], held: Mapping[str, str]) -> dict[str, str]:
@@ -77,6 +82,7 @@ class NodeChange:
     plays: Plays
     servers: tuple[str, ...]  # the control-plane nodes that answer
     plan: str = ""
+    budgets: tuple[ClosedBudget, ...] = ()
     availability: str = ""
 
     @property
@@ -103,7 +109,7 @@ class NodeChange:
 
     def confirmed(self, plan: str, confirm: Confirm, **journal: object) -> bool:
         """Journal a plan and have it confirmed; False for a dry run."""
-        self.plan = plan
+        self.plan = "\n".join([plan, *(f"  ▲ {warning}" for warning in budget_warnings(self.budgets))])
         self.run.write("plan", nodes=self.options.nodes, **journal)
         if not self.options.dry_run:
             confirm(self.plan)
@@ -128,6 +134,13 @@ class NodeChange:
             self.run.log.touch()  # from here on, an interrupted run has something to resume
             self.cluster = write_hosts(self.cluster.inventory, text).with_sudo_password(self.cluster.sudo_password)
 
+    def drain(self, snapshot: Snapshot, names: Collection[str]) -> list[str]:
+        """Drain those of the nodes that can be drained, and return them."""
+        if serving := drainable(snapshot, names):
+            with self.step(f"Drain {join(serving)}", nodes=serving):
+                drain(self.cluster, serving, self.listener, timeout=self.options.drain_timeout)
+        return serving
+
     def play(self, playbook: str, nodes: Collection[str], *, tags: str = "", **variables: object) -> None:
         self.plays.play(playbook, limit=",".join(nodes), tags=tags, **variables)
 
@@ -147,7 +160,7 @@ class NodeChange:
 
     def result(self, warning: str = "") -> NodeResult:
         if self.options.dry_run:
-            return NodeResult(self.cluster.name, self.plan)
+            return NodeResult(self.cluster.name, self.plan, budgets=self.budgets)
         return NodeResult(
             cluster=self.cluster.name,
             plan=self.plan,
@@ -157,6 +170,7 @@ class NodeChange:
             availability=self.availability,
             warning=warning,
             directory=self.run.directory,
+            budgets=self.budgets,
         )
 
 

@@ -4,9 +4,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from cpkit.change.binaries import fetch_binaries
-from cpkit.change.kubelets import drain, runs_pods
+from cpkit.change.drain import uncordon_on_failure
 from cpkit.change.members import hand_over_leadership, members_over_ssh
-from cpkit.change.refusals import require_drainable
+from cpkit.change.refusals import plan_drain
 from cpkit.change.stage import refuse_taken_names, refuse_unknown_members
 from cpkit.errors import Refused, Unreachable, UsageError, require_known
 from cpkit.etcd.client import MemberRow
@@ -90,7 +90,7 @@ def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
                 refuse_unreachable_but_alive(snapshot, name)
             stages = leaving(membership(snapshot), names)
             require_others_healthy(snapshot, names, allow_degraded=options.allow_degraded)
-            require_drainable(cluster, snapshot, names)
+            change.budgets = plan_drain(cluster, snapshot, names)
             listed = frozenset(names) & {node.name for node in cluster.control_plane}
             without_nodes(cluster.inventory, listed)  # refuse a file that cannot be changed
         silent = {name: snapshot.nodes[name].error for name in names if snapshot.nodes[name].host is None}
@@ -217,7 +217,7 @@ def _update_balancers(
 
 
 def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[MembershipStage]) -> None:
-    """Remove dead members first; those that serve get no more requests before they stop."""
+    """Drain first, then remove dead members; the load balancers stop using the others before they are stopped."""
     names = change.options.nodes
     order = [stage.node for stage in stages[1:]]
     healthy = {name for name in names if not any(f.blocks and f.node == name for f in gate_after(snapshot, name))}
@@ -233,9 +233,10 @@ def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[Mem
                     _remove_member(change, row, leaving_nodes)
 
     with change.locked(present):
-        if serving := [name for name in names if name in healthy and runs_pods(snapshot, name)]:
-            with change.step(f"Drain {join(serving)}", nodes=serving):
-                drain(change.cluster, serving, change.listener)
+        if drained := change.drain(snapshot, names):
+            with uncordon_on_failure(change.cluster, drained):
+                now = with_planned_members(collect_with_retries(change.cluster, names), names)
+                leaving(membership(now), names)  # refuses if a member failed during the drain and quorum would be lost
         dead = set(names) - healthy
         remove_members(dead, dead)
         _update_balancers(change, snapshot, [name for name in present if name not in names], names)

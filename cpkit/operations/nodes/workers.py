@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from cpkit.binaries.fetch import CONTROL_PLANE_ONLY
 from cpkit.change.binaries import fetch_binaries
-from cpkit.change.kubelets import drain, require_ready, runs_pods
-from cpkit.change.refusals import require_drainable
+from cpkit.change.kubelets import require_ready, runs_pods
+from cpkit.change.refusals import plan_drain
 from cpkit.change.stage import refuse_taken_names, refuse_workers_alone
 from cpkit.errors import Refused
 from cpkit.health.kubelets import unready_nodes
@@ -49,7 +49,7 @@ def remove_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *
     with open_node_change(cluster, cluster, options, listener, "node-remove") as change:
         with change.step("Read the cluster"):
             snapshot = _collect(cluster, *names)
-            require_drainable(cluster, snapshot, names)
+            change.budgets = plan_drain(cluster, snapshot, names)
         silent = [name for name in names if snapshot.nodes[name].host is None]
         lines = [
             f"  {name}: "
@@ -87,6 +87,7 @@ def replace_worker(cluster: Cluster, options: NodeOptions, listener: Listener, *
         if moves and snapshot.nodes[name].host is not None:
             text = f"the machine at {here[name]} answers, and would come back beside the new one"
             raise Refused(text, node=name, hint="Power it off first.")
+        change.budgets = plan_drain(cluster, snapshot, [name])
         change.preflight([name])
         plan = f"Replace the worker {name} of {cluster.name} by the machine at {address}"
         if moves:
@@ -122,9 +123,7 @@ def _start_workers(change: NodeChange, names: tuple[str, ...]) -> None:
 
 def _take_out_workers(change: NodeChange, snapshot: Snapshot, names: Sequence[str]) -> None:
     """Drain workers, and stop them before their Nodes are deleted: a kubelet that runs on would not register again."""
-    if serving := [name for name in names if runs_pods(snapshot, name)]:
-        with change.step(f"Drain {join(serving)}", nodes=serving):
-            drain(change.cluster, serving, change.listener)
+    change.drain(snapshot, names)
     if reachable := [name for name in names if snapshot.nodes[name].host]:
         with change.step(f"Stop the kubelet on {join(reachable)}, and move everything aside", nodes=reachable):
             change.play("worker_remove.yml", [*change.servers, *reachable])

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
-from cpkit.change.kubelets import HeldPod, Pod, read_columns, read_held_pods, read_pods
 from cpkit.change.refusals import Refusal
+from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_columns, read_pods
 from cpkit.errors import CpkitError
 from cpkit.inventory.spec import Cluster, Endpoint
 from cpkit.kube import Api, admin_api
@@ -28,7 +28,7 @@ class ApiFacts:
 
     kubelets: Mapping[str, Version] = field(default_factory=dict)
     pods: Sequence[Pod] = ()
-    held: Sequence[HeldPod] = ()
+    budgets: Sequence[ClosedBudget] = ()
     webhooks: Sequence[str] = ()  # that block Kubernetes itself
     conversions: Sequence[str] = ()  # CRDs whose objects cannot be read, as their webhook is gone
     deprecated: Collection[tuple[str, str]] = ()  # API versions in use, and the minor that removes them
@@ -38,7 +38,7 @@ class ApiFacts:
 def read_api_facts(cluster: Cluster) -> ApiFacts:
     found: dict[str, Any] = {}
     try:
-        found["pods"], found["held"] = read_pods(cluster), read_held_pods(cluster)
+        found["pods"], found["budgets"] = read_pods(cluster), read_closed_budgets(cluster)
         api = admin_api(cluster)
         found["kubelets"] = {node["metadata"]["name"]: _kubelet_version(node) for node in api.items("/api/v1/nodes")}
         kinds = ("validatingwebhookconfigurations", "mutatingwebhookconfigurations")

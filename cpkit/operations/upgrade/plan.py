@@ -14,16 +14,17 @@ from cpkit.change.components import (
     component_on_node,
     groups_of,
 )
+from cpkit.change.drain import budget_warnings
 from cpkit.change.kubelets import outdated_kubelets
 from cpkit.change.refusals import (
     Refusal,
     format_refusals,
     raise_refusals,
     refuse_bare_pods,
-    refuse_held_pods,
     refuse_runtimes,
 )
 from cpkit.change.rolling import GATE_TIMEOUT, Pass, pending_nodes
+from cpkit.change.workloads import ClosedBudget, budgets_on
 from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
 from cpkit.health.quorum import join
@@ -74,6 +75,7 @@ class UpgradePlan:
     then: tuple[Target, ...] = ()  # further minors, each planned anew when its turn comes
     cancels: str = ""  # the minor of an enabled downgrade of etcd that does not lead to the target
     kubelets: tuple[str, ...] = ()  # the Nodes that follow the control plane
+    budgets: tuple[ClosedBudget, ...] = ()  # that the drains would have to wait for
     programs: str = "kubelet and kube-proxy"  # which they get; kubeadm runs kube-proxy in Pods
 
     @property
@@ -135,6 +137,7 @@ class UpgradeOptions:
     rollback_safe: bool = False
     aim: Literal["upgrade", "finalize", "rollback"] = "upgrade"
     max_unavailable: int = 1  # workers that are upgraded at once
+    drain_timeout: float | None = None  # seconds
     discard_changes: bool = False  # that kubeadm's upgrade would undo
 
 
@@ -173,9 +176,9 @@ def read_and_plan(
         kubelets = ()
     refusals += refuse_runtimes(snapshot, steps[-1].kubernetes)
     remarks += _runtime_remarks(snapshot, steps[-1].kubernetes, kubelets)
-    refusals += [*refuse_bare_pods(facts.pods, kubelets), *refuse_held_pods(facts.held, kubelets)]
-    waiting = {(each.namespace, each.budget): each for each in facts.held if each.waits and each.node in kubelets}
-    remarks += [f"{each.words} before more of its Pods are healthy" for each in waiting.values()]
+    refusals += refuse_bare_pods(facts.pods, kubelets)
+    budgets = budgets_on(facts.budgets, kubelets)
+    remarks += budget_warnings(budgets)
     if not options.no_backup and not cluster.spec.backup_store:
         remarks.append("no backup is configured: set backup_store, or pass --no-backup to upgrade rolling")
     return snapshot, replace(
@@ -184,6 +187,7 @@ def read_and_plan(
         refusals=tuple(dict.fromkeys(refusals)),
         remarks=tuple(remarks),
         kubelets=kubelets,
+        budgets=budgets,
         programs="kubelet" if snapshot.plan.layout == "kubeadm" else plan.programs,
     )
 
@@ -255,4 +259,5 @@ def _format_headline(plan: UpgradePlan) -> str:
     else:
         what = "a rollback" if plan.target.back else "an upgrade"
         state = f"resumes {what} that was interrupted" if plan.begun else what
-    return f"{plan.cluster} to {(plan.target, *plan.then)[-1]}: {state}"
+    blocked = ", with drains blocked by PodDisruptionBudgets" if plan.budgets and not plan.refusals else ""
+    return f"{plan.cluster} to {(plan.target, *plan.then)[-1]}: {state}{blocked}"

@@ -146,8 +146,15 @@ def _change_nodes(
 
 def _change_kubelets(plays: Plays, plan: UpgradePlan, options: UpgradeOptions, halt: Halt) -> None:
     if plan.kubelets and not plan.then:
-        target, at_once = plan.target, options.max_unavailable
-        change_kubelets(plays, plan.kubelets, halt, target.variables(), verb=target.verb, at_once=at_once)
+        change_kubelets(
+            plays,
+            plan.kubelets,
+            halt,
+            plan.target.variables(),
+            verb=plan.target.verb,
+            at_once=options.max_unavailable,
+            drain_timeout=options.drain_timeout,
+        )
 
 
 @contextmanager
