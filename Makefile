@@ -1,7 +1,8 @@
 # make demo   a lab with a running cluster of five Nodes, from nothing
 # make test   what is checked before anything lands: lint, unit, contract, and one cluster taken through every command
-# make test-long   the roles by Molecule, and the operations that take minutes each: CAs, encryption keys, nodes that come and go, renewals, settings, all minors,
-#                  five nodes, the loss of all or most of them, and Kubernetes' own tests of the network
+# make test-due MINUTES=50   the long test units that passed longest ago and fit in that time, on a clean copy of HEAD;
+#                            records their passes in tests/passed.json. UNITS="a b" runs those, LIST=1 shows what is overdue
+# make test-long   all long units at once, on the working tree; takes hours and records nothing
 # make conformance   Kubernetes' own conformance suite and its tests of NetworkPolicy, against the lab of make demo;
 #                    writes docs/conformance.md. make certification: one spec at a time, for hours
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
@@ -21,7 +22,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # Where it is set, every call of cpkit compiles cpkit anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-long system artifacts upgrade-artifacts etcd-stubs versions pictures
+.PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-due test-long system artifacts upgrade-artifacts etcd-stubs versions pictures
 
 setup: system $(VENV)/.installed
 
@@ -76,9 +77,11 @@ test: lint upgrade-artifacts
 	$(BIN)/pytest $(SIDE_BY_SIDE) tests/unit tests/contract
 	$(BIN)/pytest -m 'not long' --durations=40 --durations-min=10 tests/e2e
 
+test-due: $(VENV)/.installed
+	@$(BIN)/python -m tests.due $(if $(LIST),--list) $(if $(MINUTES),--minutes $(MINUTES)) $(UNITS)
+
 test-long: lint upgrade-artifacts
-	$(BIN)/pytest tests/molecule
-	$(BIN)/pytest -m long --durations=40 --durations-min=10 tests/e2e
+	$(BIN)/pytest -m long --durations=40 --durations-min=10 tests/molecule tests/e2e
 
 conformance: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write
