@@ -13,7 +13,7 @@ from cpkit.inventory.load import load_inventory
 from cpkit.operations.lab.web import import_images
 from cpkit.versions import version_table
 from tests.e2e.cluster import bootstrap, wait_until
-from tests.e2e.lab import TIMEOUT, run_cpkit, set_variables
+from tests.e2e.lab import TIMEOUT, run_cpkit
 
 pytestmark = pytest.mark.long(minutes=16)
 
@@ -56,8 +56,7 @@ webhooks:
 
 @pytest.fixture(scope="module")
 def cluster(make_lab, tmp_path_factory):
-    lab = make_lab(nodes=3, balancers=1, workers=2)
-    set_variables(lab, cluster_network_policy=False, cluster_metrics_server=False, cluster_metrics_relay=False)
+    lab = make_lab(nodes=3, balancers=1, workers=2, addons=False)
     cluster = bootstrap(lab, tmp_path_factory.mktemp("drain"))
     assert run_cpkit("lab", "web", lab.name, timeout=TIMEOUT).returncode == Exit.OK
     image = fetch(Target(AGNHOST, version_table().agnhost, host_arch())).binaries[0].path
