@@ -7,7 +7,7 @@
   any_errors_fatal: true
   roles:
     - role: lock
-    - role: artifacts # selects kubeadm and kubectl of the same version; the control plane has them from its controllers
+    - role: artifacts # selects the matching kubectl; control-plane nodes got it with their controllers
       when: inventory_hostname not in groups['control_plane']
   tasks:
     - name: Leave a control plane without kubelets as it is

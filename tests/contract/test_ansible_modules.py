@@ -191,7 +191,6 @@ class Binaries:
         self.root = root / "opt"
         self.cache = root / "cache"
         self.cache.mkdir()
-        self.staged: dict[str, str] = {}
 
     def entry(self, name: str, content: bytes, *, component: str = "etcd", version: str = "3.6.16") -> dict[str, Any]:
         return {
@@ -204,16 +203,13 @@ class Binaries:
         }
 
     def send(self, entry: dict[str, Any], content: bytes) -> None:
-        path = self.cache.parent / f"sent-{entry['sha256'][:8]}"
-        path.write_bytes(content)
-        self.staged[entry["sha256"]] = str(path)
+        Path(self(entry).values["missing"][entry["sha256"]]).write_bytes(content)
 
     def __call__(self, *entries: dict[str, Any], check: bool = False, select: list[str] | None = None) -> Result:
         arguments = {
             "select": select,
             "binaries": list(entries),
             "node_cache": str(self.cache),
-            "staged": self.staged,
             "root": str(self.root),
         }
         return run_module("cpkit_binaries", arguments, check=check)
@@ -232,8 +228,26 @@ def test_a_node_of_another_architecture_is_refused() -> None:
 def test_missing_binaries_are_requested_and_nothing_is_changed(node: Binaries) -> None:
     entry = node.entry("etcd", b"program")
     result = node(entry)
-    assert (result.changed, result.values["missing"]) == (False, [entry["sha256"]])
-    assert not node.root.exists()
+    staging = node.root / ".incoming"
+    assert (result.changed, result.values["missing"]) == (False, {entry["sha256"]: f"{staging}/{entry['sha256']}"})
+    assert [*node.root.rglob("*")] == [staging]
+    assert stat.S_IMODE(staging.stat().st_mode) == 0o700
+
+
+def test_an_interrupted_transfer_is_repeated_and_a_complete_one_is_not(node: Binaries) -> None:
+    whole, cut = node.entry("etcd", b"server"), node.entry("etcdctl", b"client")
+    node.send(whole, b"server")
+    node.send(cut, b"cli")
+    assert [*node(whole, cut).values["missing"]] == [cut["sha256"]]
+    node.send(cut, b"client")
+    assert node(whole, cut).changed
+    assert sorted(path.name for path in node.root.iterdir()) == ["etcd", "verified.json"]
+
+
+def test_nothing_is_requested_that_the_disk_cannot_hold(node: Binaries) -> None:
+    result = node(node.entry("etcd", b"program") | {"size": 1 << 60})
+    assert f"not enough disk space in {node.root}" in result.problem
+    assert "missing" not in result.values
 
 
 def test_a_binary_is_installed_and_selected_once(node: Binaries) -> None:
@@ -243,9 +257,8 @@ def test_a_binary_is_installed_and_selected_once(node: Binaries) -> None:
     placed = node.root / "etcd/current/etcd"
     assert (placed.read_bytes(), stat.S_IMODE(placed.stat().st_mode)) == (b"program", 0o755)
     assert (node.root / "etcd/current").readlink() == Path("3.6.16")
-    node.staged.clear()
     second = node(entry)
-    assert (second.changed, second.values["paths"], second.values["missing"]) == (False, [], [])
+    assert (second.changed, second.values["paths"], second.values["missing"]) == (False, [], {})
 
 
 @pytest.mark.usefixtures("narrow_umask")
@@ -278,13 +291,12 @@ def test_a_binary_with_another_checksum_is_refused_and_not_selected(node: Binari
     node.send(old, b"program")
     node(old)
     entry = node.entry("etcd", b"program")
-    node.staged.clear()
     node.send(entry, b"PROGRAM")
     result = node(entry)
     assert "its sha256 is not" in result.problem
     assert not (node.root / "etcd/3.6.16/etcd").exists()
     assert (node.root / "etcd/current").readlink() == Path("3.6.15")
-    assert not list(node.root.rglob("tmp*"))
+    assert [*node(entry).values["missing"]] == [entry["sha256"]], "the next run sends it again"
 
 
 def test_a_binary_that_has_changed_on_the_node_is_replaced(node: Binaries) -> None:
@@ -292,8 +304,7 @@ def test_a_binary_that_has_changed_on_the_node_is_replaced(node: Binaries) -> No
     node.send(entry, b"program")
     node(entry)
     (node.root / "etcd/3.6.16/etcd").write_bytes(b"PROGRAM")
-    node.staged.clear()
-    assert node(entry).values["missing"] == [entry["sha256"]]
+    assert [*node(entry).values["missing"]] == [entry["sha256"]]
     node.send(entry, b"program")
     assert node(entry).changed
     assert (node.root / "etcd/3.6.16/etcd").read_bytes() == b"program"
@@ -347,7 +358,6 @@ def test_check_mode_installs_no_binary(node: Binaries) -> None:
     assert not node.root.exists()
     node.send(entry, b"program")
     node(entry)
-    node.staged.clear()
     assert not node(entry, check=True).changed
 
 

@@ -60,7 +60,7 @@ def test_new_binaries_are_complete_and_selected(disk: Path, *, others_sync: bool
     sent.write_bytes(PROGRAM)
     sha256 = hashlib.sha256(PROGRAM).hexdigest()
     entry = {"component": "etcd", "version": "3.6.16", "name": "etcd", "sha256": sha256, "size": len(PROGRAM)}
-    arguments = {"binaries": [entry | {"cached": "-"}], "staged": {sha256: str(sent)}, "root": str(disk)}
+    arguments = {"binaries": [entry | {"cached": sent.name}], "node_cache": str(sent.parent), "root": str(disk)}
     assert run_module("cpkit_binaries", arguments).changed
     with power_cut(disk, others_sync=others_sync) as after:
         assert (after / "etcd/current").readlink() == Path("3.6.16")

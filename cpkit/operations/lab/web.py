@@ -11,7 +11,6 @@ from cpkit.errors import CpkitError
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Node
 from cpkit.kube import kubectl
-from cpkit.lab.containers import path_on_node
 from cpkit.run import Listener
 from cpkit.ssh import Connection, connect, fan_out
 from cpkit.versions import version_table
@@ -41,11 +40,11 @@ def serve_web(lab: str, listener: Listener) -> tuple[str, tuple[str, ...]]:
 
 
 def import_images(nodes: Sequence[Node], archive: Path) -> None:
-    """Import images from the cache, which a lab's machines can read."""
+    """Send an image archive to the nodes and import it, because a lab has no registry."""
 
     def load(node: Node) -> None:
         with connect(node) as connection:
-            done = connection.run([*IMPORT, path_on_node(archive)], sudo=True, timeout=IMPORT_TIMEOUT)
+            done = connection.run([*IMPORT, "-"], stdin=archive.read_bytes(), sudo=True, timeout=IMPORT_TIMEOUT)
             if done.rc:
                 raise CpkitError(f"the image was not imported: {done.last_error}", node=connection.node.name)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 from ansible.errors import AnsibleActionFail
@@ -12,6 +13,8 @@ from cpkit.binaries.fetch import CONTROL_PLANE_ONLY, Extras, Registries, by_name
 from cpkit.errors import CpkitError
 from cpkit.paths import cache_dir
 from cpkit.versions import Version
+
+CONTROL_PLANE_ONLY = {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubeadm"}
 
 
 def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any]) -> dict[str, Binary]:
@@ -40,8 +43,6 @@ def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any
 class ActionModule(ActionBase):
     """Sends each content once, whatever the number of its names."""
 
-    TRANSFERS_FILES = True
-
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         arguments = self._task.args
@@ -51,7 +52,8 @@ class ActionModule(ActionBase):
             binaries = find_binaries(arguments, arch, variables)
         except CpkitError as error:
             raise AnsibleActionFail(f"{error}. {error.hint}") from error
-        only = arguments.get("only") or binaries
+        is_worker = "worker" in variables.get("group_names", ())
+        only = arguments.get("only") or binaries.keys() - (CONTROL_PLANE_ONLY if is_worker else set())
         wanted = {
             "arch": arch,
             "select": arguments.get("select"),
@@ -70,11 +72,16 @@ class ActionModule(ActionBase):
         }
         result: dict[str, Any] = self._execute_module("cpkit_binaries", wanted, task_vars=task_vars)
         if missing := result.get("missing"):
-            paths = {binary.sha256: str(binary.path) for binary in binaries.values()}
-            folder = self._make_tmp_path()
-            sent = {sha256: self._connection._shell.join_path(folder, sha256) for sha256 in missing}  # noqa: SLF001
-            for sha256, path in sent.items():
-                self._transfer_file(paths[sha256], path)
-            result = self._execute_module("cpkit_binaries", wanted | {"staged": sent}, task_vars=task_vars)
-            self._remove_tmp_path(folder, force=True)
+            by_checksum = {binary.sha256: binary for binary in binaries.values()}
+            for sha256, path in missing.items():
+                self._send(by_checksum[sha256], path)
+            result = self._execute_module("cpkit_binaries", wanted, task_vars=task_vars)
+        if result.get("missing"):
+            raise AnsibleActionFail("the transfer of the binaries was cut short; check the connection to this host")
         return result
+
+    def _send(self, binary: Binary, path: str) -> None:
+        """Write a binary to the staging directory as root, so that it never passes through the login user's home."""
+        done = self._low_level_execute_command(f"cat > {shlex.quote(path)}", in_data=binary.path.read_bytes())
+        if done["rc"]:
+            raise AnsibleActionFail(f"cannot write {binary.name} to {path}: {done['stderr'].strip()}")

@@ -6,7 +6,7 @@ DOCUMENTATION = r"""
 module: cpkit_binaries
 short_description: Install verified binaries under /opt/cpkit, and select versions of them
 description:
-  - A binary is taken from a folder on the node, or from where the action plugin has sent it.
+  - A binary is taken from a cache on the node, or from the staging directory C(.incoming) under C(root).
   - Its checksum is verified on the node.
   - A version is selected by one rename of a symbolic link; other versions stay where they are.
   - The action plugin of the same name reads the controller's cache and sends what the node lacks. It takes the versions
@@ -26,10 +26,6 @@ options:
     description: A folder on the node that may hold the controller's cache.
     type: str
     default: /var/cache/cpkit/artifacts
-  staged:
-    description: Checksum to path of what the controller has sent.
-    type: dict
-    default: {}
   select:
     description: The components whose version is selected at once, all if not given. C(cpkit_files) selects the others.
     type: list
@@ -43,8 +39,8 @@ author: cpkit
 
 RETURN = r"""
 missing:
-  description: Checksums that neither the node nor the controller's delivery holds.
-  type: list
+  description: For the checksum of each binary that the node lacks, the path to write it to before the next call.
+  type: dict
   returned: always
 """
 
@@ -53,7 +49,6 @@ import json
 import os
 import platform
 import shutil
-import tempfile
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
@@ -66,6 +61,7 @@ class Binaries:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.record = root / "verified.json"
+        self.staging = root / ".incoming"  # on the destination's file system; home directories are often small
         try:
             self.verified: dict[str, list[object]] = json.loads(self.record.read_text())
         except (FileNotFoundError, ValueError):
@@ -90,24 +86,46 @@ class Binaries:
         folders = {self.root, version.parent, version}
         return {folder for folder in folders if folder.is_dir() and folder.stat().st_mode & 0o755 != 0o755}
 
-    def install(self, entry: dict[str, object], source: Path, installed: dict[str, Path]) -> None:
-        """Copy a binary and verify the copy; the same content twice is one file with two names."""
-        target, sha256 = self.path(entry), str(entry["sha256"])
-        make_folder(target.parent)
-        temporary = Path(tempfile.mkdtemp(dir=target.parent)) / target.name
-        try:
-            if sha256 in installed:
-                os.link(installed[sha256], temporary)
+    def staged(self, entry: dict[str, object]) -> Path:
+        return self.staging / str(entry["sha256"])
+
+    def stage(self, lacking: list[dict[str, object]], cache: Path) -> dict[str, str]:
+        """Stage what the node's own cache has, and return where the rest must be written."""
+        pending = {self.staged(entry): entry for entry in lacking if not has_size(self.staged(entry), entry)}
+        if not pending:
+            return {}
+        make_folder(self.staging, 0o700)
+        for path in pending:  # left by an interrupted transfer
+            path.unlink(missing_ok=True)
+        needed, free = sum(int(str(entry["size"])) for entry in pending.values()), shutil.disk_usage(self.root).free
+        if needed > free:
+            raise ValueError(
+                f"not enough disk space in {self.root}: the binaries need {needed / 1e6:.0f} MB, and "
+                f"{free / 1e6:.0f} MB are free. Free up space, for example by deleting versions that are no longer used"
+            )
+        missing = {}
+        for path, entry in pending.items():
+            if has_size(cache / str(entry["cached"]), entry):
+                shutil.copyfile(cache / str(entry["cached"]), path)
             else:
-                shutil.copyfile(source, temporary)
-                if digest(temporary) != sha256:
-                    raise ValueError(f"{source} is damaged: its sha256 is not {sha256}")
-                temporary.chmod(0o755)
-            rename_synced(temporary, target)
-        finally:
-            shutil.rmtree(temporary.parent)
-        installed[sha256] = target
-        self.verified[str(target)] = [sha256, *identity(target)]
+                missing[str(entry["sha256"])] = str(path)
+        return missing
+
+    def install(self, lacking: list[dict[str, object]]) -> None:
+        """Verify the staged binaries and link them into place; the same content twice is one file with two names."""
+        for path, entry in {self.staged(entry): entry for entry in lacking}.items():
+            if digest(path) != entry["sha256"]:
+                path.unlink()
+                raise ValueError(f"the copy of {entry['name']} is corrupt: its sha256 is not {entry['sha256']}")
+            path.chmod(0o755)
+        for entry in lacking:
+            target, link = self.path(entry), self.staging / "link"
+            make_folder(target.parent)
+            link.unlink(missing_ok=True)
+            os.link(self.staged(entry), link)
+            rename_synced(link, target)
+            self.verified[str(target)] = [str(entry["sha256"]), *identity(target)]
+        shutil.rmtree(self.staging, ignore_errors=True)
 
     def save(self) -> None:
         write_file(self.record, json.dumps(self.verified))
@@ -130,12 +148,8 @@ def digest(path: Path) -> str:
     return state.hexdigest()
 
 
-def find_source(entry: dict[str, object], wanted: dict[str, dict[str, str]]) -> Path | None:
-    """What the action plugin sent, or the node's own copy of the controller's cache."""
-    paths = [Path(str(wanted["node_cache"])) / str(entry["cached"])]
-    if sent := wanted["staged"].get(str(entry["sha256"])):
-        paths.insert(0, Path(sent))
-    return next((path for path in paths if path.is_file() and path.stat().st_size == entry["size"]), None)
+def has_size(path: Path, entry: dict[str, object]) -> bool:
+    return path.is_file() and path.stat().st_size == entry["size"]
 
 
 def main() -> None:
@@ -144,7 +158,6 @@ def main() -> None:
             "binaries": {"type": "list", "elements": "dict", "required": True},
             "arch": {"type": "str", "default": ""},
             "node_cache": {"type": "str", "default": "/var/cache/cpkit/artifacts"},
-            "staged": {"type": "dict", "default": {}},
             "select": {"type": "list", "elements": "str"},
             "root": {"type": "str", "default": "/opt/cpkit"},
         },
@@ -157,28 +170,24 @@ def main() -> None:
     node = Binaries(Path(wanted["root"]))
     versions = {entry["component"]: str(entry["version"]) for entry in wanted["binaries"]}
     chosen = versions if wanted["select"] is None else wanted["select"]
-    links = {node.root / name / "current": versions[name] for name in chosen}
+    links = {node.root / name / "current": versions[name] for name in chosen if name in versions}
     select = {link: to for link, to in links.items() if not (link.is_symlink() and str(link.readlink()) == to)}
     lacking = [entry for entry in wanted["binaries"] if not node.has(entry)]
     closed = sorted({folder for entry in wanted["binaries"] for folder in node.closed(entry)})
     paths = [*map(str, closed), *map(str, map(node.path, lacking)), *map(str, select)]
     if not module.check_mode:
-        sources = {str(entry["sha256"]): find_source(entry, wanted) for entry in lacking}
-        missing = sorted(sha256 for sha256, path in sources.items() if path is None)
-        if missing:
-            module.exit_json(changed=False, missing=missing)
-        installed: dict[str, Path] = {}
         try:
+            if missing := node.stage(lacking, Path(wanted["node_cache"])):
+                module.exit_json(changed=False, missing=missing)
             for folder in closed:
                 folder.chmod(0o755)
-            for entry in lacking:
-                node.install(entry, sources[str(entry["sha256"])], installed)
+            node.install(lacking)
             for link, version in select.items():
                 replace_link(link, version)
             node.save()
         except (OSError, ValueError) as error:
             module.fail_json(msg=str(error))
-    module.exit_json(changed=bool(paths), paths=paths, missing=[])
+    module.exit_json(changed=bool(paths), paths=paths, missing={})
 
 
 if __name__ == "__main__":
