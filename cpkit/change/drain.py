@@ -4,7 +4,7 @@ import json
 import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from time import monotonic, sleep
 from typing import Any
 
@@ -16,7 +16,7 @@ from cpkit.inventory.spec import Cluster
 from cpkit.kube import kubectl
 from cpkit.run import Listener
 from cpkit.snapshot.model import DRAINED
-from cpkit.waiting import wait_for
+from cpkit.waiting import scaled, timeouts_scaled, wait_for
 
 DRAIN_TIMEOUT = 600.0  # default seconds per node; storage operators rebuild a replica before they open their budget
 EVICTED_TIMEOUT = 120.0  # default seconds for evicted Pods to be ready again
@@ -53,7 +53,7 @@ def drain(
     """Cordon nodes and evict their Pods. If that fails or is interrupted, uncordon the nodes that cpkit cordoned."""
     if timeout is None:
         grace = max((int(pod.grace or 0) for pod in read_pods(cluster) if pod.node in names), default=0)
-        timeout = (DRAIN_TIMEOUT + grace) * len(names)  # the nodes may share a budget
+        timeout = (scaled(DRAIN_TIMEOUT) + grace) * len(names)  # the nodes may share a budget
     for budget in budgets_on(read_closed_budgets(cluster), names)[:LISTED_BUDGETS]:
         listener.say(f"{budget}; waiting up to {timeout:.0f} s")
     cordoned = {name for name, node in _read_nodes(cluster).items() if node["spec"].get("unschedulable")}
@@ -142,7 +142,9 @@ def require_evicted_back(cluster: Cluster, *, timeout: float | None = None, besi
 
     if besides:  # an earlier run stopped for these workloads, and their controllers may have backed off since
         _requeue(cluster, find_short())
-    if short := wait_for(find_short, lambda short: not short, timeout=timeout or EVICTED_TIMEOUT):
+    with timeouts_scaled(1) if timeout else nullcontext():  # --drain-timeout is exact
+        short = wait_for(find_short, lambda short: not short, timeout=timeout or EVICTED_TIMEOUT)
+    if short:
         raise CpkitError(
             f"Pods are missing since {join(noted)} was drained: {join(map(str, short))}",
             hint="See if new Pods were rejected: kubectl get events --all-namespaces --field-selector "

@@ -16,6 +16,7 @@ from cpkit.report import PAGE, write_report
 from cpkit.run import RESUME, Listener, explain_interrupt, open_run
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.waiting import timeouts_scaled
 
 
 @contextmanager
@@ -24,7 +25,11 @@ def open_change(cluster: Cluster, operation: str, listener: Listener, *, hint: s
     ansible.program()
     directory = None
     try:
-        with open_run(cluster.name, operation) as run, explain_interrupt(run, hint):
+        with (
+            open_run(cluster.name, operation) as run,
+            explain_interrupt(run, hint),
+            timeouts_scaled(cluster.spec.cluster_timeout_scale),
+        ):
             directory = run.directory
             yield Plays(cluster, run, listener)
     finally:

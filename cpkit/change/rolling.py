@@ -22,7 +22,7 @@ from cpkit.health.quorum import leader
 from cpkit.run import Listener, Step
 from cpkit.snapshot.agent import POLICY_UNIT, RELAY_UNIT
 from cpkit.snapshot.model import Snapshot
-from cpkit.waiting import PAUSE
+from cpkit.waiting import PAUSE, SLOW_HOSTS
 
 GATE_TIMEOUT = 30.0  # seconds a gate may take to open before a node is touched
 BACK_TIMEOUT = 90.0  # seconds a node may take to be done and back after its play has ended
@@ -168,7 +168,7 @@ class Engine:
             return (*findings, Finding("rolling.done", turn.node, "fail", "the playbook succeeded without the change"))
 
         snapshot, blocking = self._wait(judge, self.back_wait, self.probe())
-        hint = "No other node was touched. See: cpkit health"
+        hint = f"No other node was touched. See: cpkit health\n  {SLOW_HOSTS}"
         raise_blocking(blocking, f"{turn}: the node is not back", hint, failed=CpkitError)
         return snapshot
 

@@ -289,6 +289,12 @@ class ClusterSpec(BaseModel):
         bool,
         Field(description="Whether Nodes pass on the metrics of their services to a Prometheus that may read them."),
     ] = False
+    cluster_timeout_scale: Annotated[
+        int,
+        Field(
+            ge=1, le=100, description="Multiplies how long cpkit waits for services and nodes. Raise it for slow hosts."
+        ),
+    ] = 1
     cluster_dns_domain: Annotated[str, AfterValidator(dns_name), Field(description="DNS domain of the cluster.")] = (
         "cluster.local"
     )

@@ -27,6 +27,7 @@ from cpkit.kube import monitor_api
 from cpkit.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.waiting import SLOW_HOSTS, scaled
 
 HEADLINES = {
     "new": "Create a new cluster",
@@ -182,8 +183,10 @@ def _await_health(cluster: Cluster, listener: Listener) -> tuple[Finding, ...]:
     deadline = HEALTHY_TIMEOUT + NODE_TIMEOUT * len(cluster.nodes)
     snapshot, findings = wait_until_healthy(lambda: collect(cluster), check, deadline=deadline, show=listener.status)
     say_findings([finding for finding in findings if finding.blocks], listener)
-    problem = f"everything is installed, but not healthy after {deadline:.0f} s"
-    raise_blocking(findings, problem, "See: cpkit health. Once that is fixed, run the same command again.")
+    problem = f"everything is installed, but not healthy after {scaled(deadline):.0f} s"
+    raise_blocking(
+        findings, problem, f"See: cpkit health. Once that is fixed, run the same command again.\n  {SLOW_HOSTS}"
+    )
     if _dispensable_and_silent(snapshot):
         return wait_until_healthy(lambda: collect(cluster), judge, deadline=BALANCER_TIMEOUT)[1]
     return findings

@@ -27,6 +27,7 @@ from cpkit.health.quorum import join, leader, membership
 from cpkit.inventory.spec import Cluster
 from cpkit.run import Confirm, Listener, Run, Step, open_run, step_reporter
 from cpkit.snapshot.model import Snapshot
+from cpkit.waiting import scaled
 
 
 @dataclass(frozen=True)
@@ -291,7 +292,9 @@ def _await_back(members: MemberAccess, node: str, options: DefragOptions, listen
 
     _, found = wait_until_healthy(members.look, judge, deadline=BACK_TIMEOUT, show=listener.status)
     raise_blocking(
-        found, f"{node} is not back after {BACK_TIMEOUT:.0f} s", "No other member was changed. See: cpkit health"
+        found,
+        f"{node} is not back after {scaled(BACK_TIMEOUT):.0f} s",
+        "No other member was changed. See: cpkit health",
     )
 
 

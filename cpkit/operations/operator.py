@@ -21,6 +21,7 @@ from cpkit.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
 from cpkit.ssh import SSH_PORT, connect, fan_out
 from cpkit.ssh_keys import new_ssh_key, public_ssh_key
+from cpkit.waiting import scaled
 
 NAMESPACE, DEPLOYMENT, SECRET = "cpkit", "cpkit-operator", "cpkit-inventory"
 IN_NAMESPACE = f"--namespace={NAMESPACE}"
@@ -177,9 +178,10 @@ def _host_keys(cluster: Cluster) -> dict[str, str]:
 
 
 def _wait_for_start(cluster: Cluster, image: str) -> None:
+    timeout = scaled(START_TIMEOUT)
     try:
-        words = ("rollout", "status", f"deployment/{DEPLOYMENT}", IN_NAMESPACE, f"--timeout={START_TIMEOUT:.0f}s")
-        kubectl(cluster, *words, timeout=START_TIMEOUT + 10)
+        words = ("rollout", "status", f"deployment/{DEPLOYMENT}", IN_NAMESPACE, f"--timeout={timeout:.0f}s")
+        kubectl(cluster, *words, timeout=timeout + 10)
     except CpkitError as error:
         hint = f"Can the nodes pull {image}? See: kubectl -n {NAMESPACE} describe pods, kubectl -n {NAMESPACE} logs"
         raise CpkitError(f"the operator does not start: {error.message.splitlines()[-1]}", hint=hint) from error

@@ -12,6 +12,7 @@ cluster_pod_mtu: 1450
 cluster_network_policy: false
 cluster_metrics_server: false
 cluster_metrics_relay: false
+cluster_timeout_scale: 1
 cluster_dns_domain: cluster.local
 cluster_extra_sans: []
 cluster_feature_gates: {}

@@ -13,6 +13,7 @@ from cpkit.inventory.spec import Node
 from cpkit.run import Meter
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect
+from cpkit.waiting import scaled
 
 if TYPE_CHECKING:
     from cpkit.etcd.client import MemberClient
@@ -74,7 +75,7 @@ class EtcdMembership:
 
     def _retry(self, attempt: "Callable[[MemberClient], T]", timeout: float) -> T:
         """Ask one member after the other, as long as etcd only says that it cannot yet."""
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + scaled(timeout)
         while self._names:
             for name in self._names:
                 try:

@@ -8,7 +8,7 @@ from cpkit.errors import CpkitError, Refused
 from cpkit.etcd.client import EtcdRefused, MemberStatus
 from cpkit.health.quorum import leader
 from cpkit.versions import Version
-from cpkit.waiting import wait_for
+from cpkit.waiting import scaled, wait_for
 
 DOWNGRADE_TIMEOUT = 60.0  # seconds until every member has followed; 5 on an idle machine
 
@@ -46,5 +46,5 @@ def _await_members(members: MemberAccess, reached: Callable[[MemberStatus], bool
     for name in members.look().plan.control_plane:
         with members.open(name) as client:
             if not reached(wait_for(client.status, reached, timeout=DOWNGRADE_TIMEOUT, pause=0.2)):
-                text = f"etcd's downgrade did not finish within {DOWNGRADE_TIMEOUT:.0f} s"
+                text = f"etcd's downgrade did not finish within {scaled(DOWNGRADE_TIMEOUT):.0f} s"
                 raise CpkitError(text, node=name, hint="See: cpkit health. Then run the same command again.")

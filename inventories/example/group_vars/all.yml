@@ -64,6 +64,9 @@ cluster_metrics_server: true
 # Whether Nodes pass on the metrics of their services to a Prometheus that may read them.
 cluster_metrics_relay: true
 
+# Multiplies how long cpkit waits for services and nodes. Raise it for slow hosts. 1 to 100.
+# cluster_timeout_scale: 1
+
 # DNS domain of the cluster.
 # cluster_dns_domain: cluster.local
 

@@ -24,7 +24,7 @@ class ActionModule(ActionBase):
         question = Question(
             given["stage"],
             variables["inventory_hostname"],
-            float(given["wait"]),
+            float(given["wait"]) * int(variables.get("cluster_timeout_scale", 1)),
             bool(given["allow_degraded"]),
             frozenset(given["ignore"]),
             bool(given["pods"]),

@@ -109,7 +109,7 @@ def missing(unit: str) -> str:
     return "" if state.get("UnitFileState") in {"enabled", "static"} else "enable"
 
 
-def bring_up(unit: str, change: str = "") -> str:
+def bring_up(unit: str, change: str = "", timeout_scale: int = 1) -> str:
     """Enable and start a unit, or `change` it by restart or reload if it runs; return what was done."""
     action = missing(unit)
     if change and action != "start":
@@ -124,7 +124,7 @@ def bring_up(unit: str, change: str = "") -> str:
             systemctl("reset-failed", unit, check=False)
         verb = "restart" if action == "start" and pending(unit).exists() else action
         try:
-            _change([unit], verb, patience=PATIENCE if action == "start" else 0.0)
+            _change([unit], verb, patience=PATIENCE * timeout_scale if action == "start" else 0.0)
         except UnitFailed as error:
             raise UnitFailed(f"{unit} did not {action}: {error}\n{journal(unit)}") from error
     return action

@@ -60,6 +60,10 @@ options:
     description: Seconds to wait for O(ready_url).
     type: int
     default: 60
+  timeout_scale:
+    description: Multiplies O(timeout), and how long a failing unit may take to start. Set by the action plugin.
+    type: int
+    default: 1
   keep:
     description:
       - A folder that keeps replaced files until C(cpkit_rollback) restores or removes them.
@@ -117,6 +121,7 @@ def main() -> None:
             "ready_url": {"type": "str", "default": ""},
             "ready_authority": {"type": "str", "default": ""},
             "timeout": {"type": "int", "default": 60},
+            "timeout_scale": {"type": "int", "default": 1},
             "keep": {"type": "str", "default": ""},
         },
         supports_check_mode=True,
@@ -187,11 +192,13 @@ def _apply(wanted: dict[str, Any], plan: Plan, unit: str, change: str) -> None:
     if not unit:
         return
     try:
-        bring_up(unit, change)
+        bring_up(unit, change, wanted["timeout_scale"])
     finally:
         pending(unit).unlink(missing_ok=True)
     if wanted["ready_url"]:
-        wait_until_ready(unit, wanted["ready_url"], wanted["ready_authority"], wanted["timeout"])
+        wait_until_ready(
+            unit, wanted["ready_url"], wanted["ready_authority"], wanted["timeout"] * wanted["timeout_scale"]
+        )
 
 
 def _unit_file(wanted: dict[str, Any]) -> str:

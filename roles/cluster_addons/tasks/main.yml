@@ -7,7 +7,7 @@
                                     '--output=jsonpath={..configMap.name}'] }}
   register: cluster_addons__dns
   until: cluster_addons__dns.rc == 0 or ansible_check_mode # unknown is not none: theirs would be replaced
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: false
@@ -21,7 +21,7 @@
     stdin: "{{ lookup('template', 'addons.yaml.j2') }}"
   register: cluster_addons__diff
   until: cluster_addons__diff.rc <= 1 or ansible_check_mode # a new API server makes its namespaces first
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: cluster_addons__diff.rc == 1
@@ -35,7 +35,7 @@
     stdin: "{{ lookup('template', 'addons.yaml.j2') }}"
   register: cluster_addons__written
   until: cluster_addons__written is success
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: false # the comparison has said so
@@ -49,7 +49,7 @@
                                     '--dry-run=' ~ ('client' if ansible_check_mode else 'none')] }}
   register: cluster_addons__deleted
   until: cluster_addons__deleted.rc == 0 or ansible_check_mode
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: "'/' in cluster_addons__deleted.stdout"

@@ -6,7 +6,7 @@
       {{ cluster_addons__kubectl + ['get', 'node', cluster__members[0], '--output=jsonpath={.metadata.labels}'] }}
   register: cluster_addons__new
   until: cluster_addons__new is success # a kubelet may not have registered its Node yet
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: false
@@ -26,7 +26,7 @@
     argv: "{{ cluster_addons__kubectl + ['label', '--overwrite', 'nodes', '--'] + cluster__members + cluster_addons__labels }}"
   register: cluster_addons__labelled
   until: cluster_addons__labelled is success
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   changed_when: "' labeled' in cluster_addons__labelled.stdout | replace(' not labeled', '')"

@@ -13,7 +13,7 @@
   until: >-
     kube_apiserver__binding.rc == 0 or 'already exists' in kube_apiserver__binding.stderr or ansible_check_mode
     or kube_apiserver__binding.attempts > 20
-  retries: 20
+  retries: "{{ 20 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   no_log: true

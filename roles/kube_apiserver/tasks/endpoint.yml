@@ -13,7 +13,7 @@
     or kube_apiserver__reached.attempts > 3
        and query('ansible.builtin.url', kube_apiserver__endpoint, validate_certs=false, use_proxy=false,
                  timeout=kube_apiserver__patience, errors='ignore') | length > 0
-  retries: 20
+  retries: "{{ 20 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
   failed_when: false

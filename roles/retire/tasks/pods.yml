@@ -37,7 +37,7 @@
   register: retire__stopped
   # One that ends by itself meanwhile is gone at the next attempt.
   until: retire__stopped.rc == 0 or 'not found' in retire__stopped.stderr
-  retries: 5
+  retries: "{{ 5 * cluster_timeout_scale }}"
   delay: 1
   changed_when: retire__stopped.rc == 0
   failed_when: retire__stopped.rc != 0 and 'not found' not in retire__stopped.stderr # a sandbox takes its containers along
