@@ -1,3 +1,3 @@
 """cpkit deploys and maintains highly available Kubernetes clusters."""
 
-__version__ = "0.2.0.dev0"
+__version__ = "0.3.0.dev0"
