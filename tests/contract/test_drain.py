@@ -77,7 +77,7 @@ def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.C
         pod("owned", "wk1", owner={**web, "controller": False}),
         pod("bare", "wk1"),
         pod("ended", "wk1"),
-        pod("elsewhere", "wk2"),
+        pod("elsewhere", "wk9"),
     ):
         api.kubectl("create", "--filename=-", stdin=each)
     api.kubectl("patch", "pod", "ended", "--subresource=status", '--patch={"status": {"phase": "Succeeded"}}')
