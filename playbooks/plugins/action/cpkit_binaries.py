@@ -14,7 +14,8 @@ from cpkit.errors import CpkitError
 from cpkit.paths import cache_dir
 from cpkit.versions import Version
 
-CONTROL_PLANE_ONLY = {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubeadm"}
+# Released together with the kubelet, and never run on a worker.
+NOT_FOR_WORKERS = {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubeadm"}
 
 
 def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any]) -> dict[str, Binary]:
@@ -53,7 +54,7 @@ class ActionModule(ActionBase):
         except CpkitError as error:
             raise AnsibleActionFail(f"{error}. {error.hint}") from error
         is_worker = "worker" in variables.get("group_names", ())
-        only = arguments.get("only") or binaries.keys() - (CONTROL_PLANE_ONLY if is_worker else set())
+        only = arguments.get("only") or binaries.keys() - (NOT_FOR_WORKERS if is_worker else set())
         wanted = {
             "arch": arch,
             "select": arguments.get("select"),
