@@ -20,6 +20,7 @@ _SECRET_NAME = re.compile(rf"(?i){_SENSITIVE}$")
 # What comes before a secret inside a string, and the secret: in a URL, as NAME=VALUE, or in a ProxyCommand.
 _EMBEDDED = re.compile(
     rf"(?i)(https?://)[^/\s]+(?=@)|((?:{_SENSITIVE}|[?&]key)=|proxy-?auth[ =]|sshpass -p ?)(?:'[^']*'|[^\s&]+)"
+    r"|(?<=')[^\s'/:@]+:[^\s'/@]+(?=@(?!sha\d+:))"  # 'user:password@host', as an error quotes it
 )
 _URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
 
@@ -32,7 +33,7 @@ def is_secret(name: object) -> bool:
 def redact(text: str, encrypted: Collection[str]) -> str:
     """A text without credentials, and without what was encrypted with ansible-vault."""
     text = without_secrets(hide(text, encrypted))
-    return _EMBEDDED.sub(lambda match: f"{match[1] or match[2]}{HIDDEN}", text)
+    return _EMBEDDED.sub(lambda match: f"{match[1] or match[2] or ''}{HIDDEN}", text)
 
 
 def shown(name: str, value: Any, encrypted: Collection[str]) -> Any:
@@ -94,4 +95,5 @@ def _is_accidental_template(text: str) -> bool:
     kinds = {kind for _, kind, token in tokens if token.strip()}
     if {"comment_begin", "data"} <= kinds:
         return True
-    return not inserts and (header or not kinds & {"string", "raw_begin"})  # these two escape a delimiter
+    escapes = "raw_begin" in kinds or any(kind == "string" and may_be_template(token) for _, kind, token in tokens)
+    return not inserts and (header or not (escapes or ("string" in kinds and "data" not in kinds)))

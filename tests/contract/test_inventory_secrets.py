@@ -18,6 +18,7 @@ pytestmark = pytest.mark.usefixtures("empty_home")
 HOSTS = "all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.11}}}}}\n"
 LOGIN = "containerd_registry_logins:\n  example.org:\n    username: nodes\n    password: "
 ACCIDENTS = ["Xy{%hunter2", "Xy{{hunter2", "Xy{#hunter2", "ab{#cd#}hunter2", "a{{hunter2}}", "a{{1}}hunter2"]
+ACCIDENTS += ["a{{'hunter2'}}b"]
 ACCIDENTS += ["a{{b|hunter2}}", "#jinja2:hunter2", "#jinja2:hunter2:1\nb", "#jinja2:trim_blocks:True\nhunter2"]
 
 
@@ -71,6 +72,7 @@ def test_a_password_that_looks_like_a_template_is_refused_unseen(show, place):
         'x_a: me\nx_b: "a{#b#}hunter2"\nartifacts_source: "https://{{ x_a }}:{{ x_b }}@mirror.example.org"',
         'containerd_http_proxy: "http://me:a{{hunter2}}@proxy.example.org"',
         'backup_store: "s3://backups?secret=a{%hunter2"',
+        "containerd_images: ['me:hunter2@example.org/app:1']",
         "backup_store: s3://AKIA:hunter2/hunter3@backups",
         "backup_store: sftp://me:a[hunter2]@nas.example.org/srv",
         'x_any: "a{%hunter2"\ncluster_dns_domain: "{{ x_any }}"',
