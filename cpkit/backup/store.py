@@ -30,7 +30,7 @@ from cpkit.backup.archive import (
 )
 from cpkit.backup.schema1 import format_streams, manifest_from_json, streams
 from cpkit.backup.signature import public_half, sign, signer_of
-from cpkit.errors import Refused, UsageError
+from cpkit.errors import UsageError
 from cpkit.inventory.spec import Node, SshTarget, store_location
 from cpkit.ssh import connect
 
@@ -379,15 +379,15 @@ class Trust:
         return not self.signers or manifest.signer in self.signers
 
     def latest(self, backups: Sequence[Manifest]) -> Manifest:
-        """Select the newest trusted backup. The others are left out before sorting: their dates may be forged."""
+        """Select the newest trusted backup, or if there is none, the newest one with a warning.
+
+        Untrusted backups are left out before sorting, because their dates may be forged.
+        """
         trusted = newest_first(filter(self.accepts, backups))
         if not trusted:
-            raise Refused(
-                f"no backup has a valid signature from a key in backup_signers; the newest, {backups[0].name}, is "
-                f"{self.describe(backups[0])}",
-                hint="Anyone with write access to the backup location could have created it. If you trust a backup,\n"
-                "  pass its name instead of latest. List them with: cpkit backup list",
-            )
+            newest = backups[0]
+            self.warn(f"no backup here has a valid signature; {newest.name} is {self.describe(newest)}")
+            return newest
         others = (backup for backup in backups if not self.accepts(backup))
         if newer := next((backup for backup in others if newest_first((trusted[0], backup))[0] is backup), None):
             self.warn(f"{newer.name} is newer, but {self.describe(newer)}: to use it, name it")

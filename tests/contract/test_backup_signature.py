@@ -11,7 +11,7 @@ from cpkit.backup.archive import Verification
 from cpkit.backup.signature import public_half
 from cpkit.backup.store import Store, Trust, find_backup, open_store, read_catalogue, record_check, write_manifest
 from cpkit.change import backup
-from cpkit.errors import CpkitError, Refused
+from cpkit.errors import CpkitError
 from cpkit.inventory.edit import write_signer
 from cpkit.inventory.load import load_inventory
 from cpkit.output.progress import TextView
@@ -36,8 +36,9 @@ def test_the_latest_backup_is_the_newest_that_the_cluster_has_signed(tmp_path: P
     trust = Trust((public_half(OWN),), warnings.append)
     with open_store(str(tmp_path)) as store:
         put(store, days=5)
-        with pytest.raises(Refused, match=put(store, days=1)):
-            find_backup(store, "latest", trust=trust)
+        newest = put(store, days=1)
+        assert find_backup(store, "latest", trust=trust).name == newest
+        assert newest in warnings.pop()
         own = put(store, days=3, signed_with=OWN)
         planted = put(store, days=0, signed_with=STRANGER)
         assert find_backup(store, "latest", trust=trust).name == own

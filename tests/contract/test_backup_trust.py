@@ -124,13 +124,13 @@ def test_latest_does_not_resume_the_restore_of_an_unsigned_backup(backups, monke
         invoke(restore_app, "etcd", "latest", "-i", backups.inventory, "--confirm", "prod")
 
 
-@pytest.mark.parametrize("command", [["show"], ["verify"], ["verify", "--drill"], ["open"]], ids=" ".join)
-def test_latest_means_the_same_for_every_command(backups, command, monkeypatch):
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # `open` would replace the handlers of pytest
-    backups.add(0)
-    with pytest.raises(CpkitError, match="backup_signers") as refused:
-        backups.run(*command, "latest")
-    assert refused.value.code is Exit.REFUSED
+def test_reading_commands_prefer_a_signed_backup_and_otherwise_warn(backups):
+    unsigned = backups.add(0)
+    shown = backups.run("show", "latest", "-o", "json")
+    assert json.loads(shown.stdout)["name"] == unsigned
+    assert unsigned in shown.stderr
+    signed = backups.add(3, OWN)
+    assert backups.latest() == signed
 
 
 def test_a_forged_date_does_not_promote_the_backups_of_an_earlier_cluster(backups):

@@ -284,13 +284,20 @@ def _parse_version(text: str) -> Version | None:
 
 
 def choose_backup(store: Store, name: str, cluster: str, trust: Trust = Trust()) -> Manifest:  # noqa: B008 - frozen
-    """Find the backup to restore; `latest` is this cluster's own."""
+    """Find the backup to restore; `latest` is this cluster's own, and must be signed if backup_signers is set."""
     if name != LATEST:
         return find_backup(store, name, trust=trust)
     backups = read_catalogue(store).backups
     own = [each for each in backups if each.cluster == cluster]
-    if own:
+    if any(map(trust.accepts, own)):
         return trust.latest(own)
+    if own:
+        raise Refused(
+            f"no backup has a valid signature from a key in backup_signers; the newest, {own[0].name}, is "
+            f"{trust.describe(own[0])}",
+            hint="Anyone with write access to the backup location could have created it. If you trust a backup,\n"
+            "  pass its name instead of latest. List them with: cpkit backup list",
+        )
     others = join(sorted({each.cluster for each in backups}))
     hint = f"It holds backups of {others}. To restore one here, name it and pass --other-machines" if others else ""
     raise NoSuchBackup(f"{store} holds no backup of {cluster}", hint=hint)

@@ -9,10 +9,11 @@ from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
 from cpkit.backup.keys import key_from_texts
-from cpkit.backup.store import Trust, find_backup, open_store
+from cpkit.backup.store import Trust, open_store
 from cpkit.backup.verify import read_snapshot
 from cpkit.errors import CpkitError
 from cpkit.inventory.load import load_inventory
+from cpkit.operations.restore.checks import choose_backup
 from cpkit.processes import read_secrets
 from cpkit.ssh import Connection, connect
 
@@ -91,7 +92,7 @@ class ActionModule(ActionBase):
         wanted = self._task.args
         key = key_from_texts(read_secrets(int(wanted["key_descriptor"]), "key of a backup"))
         with open_store(wanted["store"]) as store:
-            manifest = find_backup(store, wanted["backup"], cluster.name, Trust(cluster.spec.backup_signers))
+            manifest = choose_backup(store, wanted["backup"], cluster.name, Trust(cluster.spec.backup_signers))
             self._receive(connection, "receive", read_snapshot(store, manifest, key))
 
     def _receive(self, connection: Connection, word: str, stdin: Iterable[bytes] = ()) -> bool:
