@@ -15,7 +15,7 @@ from cpkit.waiting import wait_for
 from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster, problems, succeed
 from tests.e2e.lab import TIMEOUT, Lab, run_cpkit
 
-pytestmark = pytest.mark.long(minutes=10)
+pytestmark = pytest.mark.long(minutes=9)
 
 MANIFESTS, KUBELET = "/etc/kubernetes/manifests", "/var/lib/kubelet/config.yaml"
 ETCD, MOVED = f"{MANIFESTS}/etcd.yaml", "/srv/etcd data/live"
@@ -41,14 +41,19 @@ def inventory(lab, tmp_path_factory):
     return str(directory / lab.name)
 
 
-def refusals(inventory: str, *options: str) -> str:
-    """What forbids the upgrade, once the cluster is healthy; "" if nothing does."""
+def wait_until_healthy(inventory: str) -> None:
     assert wait_for(lambda: problems(inventory), lambda problems: not problems, timeout=300) == {}
-    done = run_cpkit("upgrade", "rolling", "-i", inventory, "--to", NEXT, "--dry-run", *options)
-    assert done.returncode in (Exit.OK, Exit.REFUSED), done.stdout + done.stderr
-    if done.returncode == Exit.OK:
-        return ""
-    return done.stderr + ("" if options else run_cpkit("upgrade", "plan", "-i", inventory, "--to", NEXT).stdout)
+
+
+def refusals(inventory: str, rule: str) -> str:
+    """The upgrade plan's refusals under one rule, a line for each."""
+    plan = json.loads(run_cpkit("upgrade", "plan", "-i", inventory, "--to", NEXT, "-o", "json").stdout)
+    return "\n".join(refusal["text"] for refusal in plan["refusals"] if refusal["rule"] == rule)
+
+
+def upgrade(inventory: str, *options: str) -> int:
+    """The exit code of a dry run."""
+    return run_cpkit("upgrade", "rolling", "-i", inventory, "--to", NEXT, "--dry-run", *options).returncode
 
 
 def restore(lab: Lab, inventory: str, *options: str):
@@ -86,25 +91,26 @@ def appended(lab: Lab, node: str, path: str, line: str) -> Iterator[None]:
 
 
 def test_an_unedited_cluster_is_not_refused_and_planning_leaves_nothing_behind(lab, inventory):
+    wait_until_healthy(inventory)
     before = {node: lab.on(node, FILES) for node in ("cp1", "wk1")}
-    assert refusals(inventory) == ""
+    assert upgrade(inventory) == Exit.OK
     assert {node: lab.on(node, FILES) for node in before} == before
 
 
 def test_edits_to_each_kubelets_configuration_refuse_an_upgrade(lab, inventory):
     with appended(lab, "cp1", KUBELET, "maxPods: 250"), appended(lab, "wk1", KUBELET, "podPidsLimit: 4096"):
-        refused = refusals(inventory)
+        refused = refusals(inventory, "undone")
         assert re.search("cp1.*maxPods: 250", refused)
         assert re.search("wk1.*podPidsLimit: 4096", refused)
-        assert refusals(inventory, "--discard-changes") == ""
+        assert (upgrade(inventory), upgrade(inventory, "--discard-changes")) == (Exit.REFUSED, Exit.OK)
 
 
 def test_a_copy_of_a_manifest_refuses_a_restore_and_an_upgrade_before_anything_stops(lab, inventory):
     succeed("backup", "etcd", "-i", inventory)
     copy, running = f"{ETCD}.backup", lab.on("cp1", "pidof etcd kube-apiserver")
-    lab.on("cp1", f"cp {ETCD} {copy}")
+    lab.on("cp1", f"systemctl stop kubelet && cp {ETCD} {copy}")  # it would restart etcd from the copy
     try:
-        assert copy in refusals(inventory, "--discard-changes")
+        assert copy in refusals(inventory, "manifests")
         findings = json.loads(run_cpkit("health", "-i", inventory, "-o", "json").stdout)["findings"]
         assert [(finding["check"], finding["level"]) for finding in findings if copy in finding["text"]] == [
             ("node.manifests", "warn")
@@ -113,13 +119,14 @@ def test_a_copy_of_a_manifest_refuses_a_restore_and_an_upgrade_before_anything_s
         assert (refused.returncode, copy in refused.stderr) == (Exit.REFUSED, True)
         assert lab.on("cp1", "pidof etcd kube-apiserver") == running
     finally:
-        lab.on("cp1", f"rm {copy}")
+        lab.on("cp1", f"rm {copy} && systemctl start kubelet")
 
 
 def test_a_flag_in_etcds_manifest_refuses_an_upgrade(lab, inventory):
     edit_etcd(lab, r"s/^\( *\)- --snapshot-count=.*/&\n\1- --quota-backend-bytes=8589934592/")
-    assert "--quota-backend-bytes=8589934592" in refusals(inventory)
-    assert refusals(inventory, "--discard-changes") == ""
+    wait_until_healthy(inventory)
+    assert "--quota-backend-bytes=8589934592" in refusals(inventory, "undone")
+    assert (upgrade(inventory), upgrade(inventory, "--discard-changes")) == (Exit.REFUSED, Exit.OK)
 
 
 @pytest.fixture(scope="module")
@@ -128,12 +135,13 @@ def moved(lab, inventory):
     lab.on("cp1", f'mkdir -p "{Path(MOVED).parent}"')
     lab.on("cp1", f'mv /var/lib/etcd "{MOVED}" && cp -a "{MOVED}" /var/lib/etcd')  # the container follows the rename
     edit_etcd(lab, rf"s#^\( *path:\) /var/lib/etcd$#\1 {MOVED}/#")
-    assert wait_for(lambda: problems(inventory), lambda problems: not problems, timeout=300) == {}
+    wait_until_healthy(inventory)
 
 
 @pytest.mark.usefixtures("moved")
 def test_a_moved_data_directory_refuses_an_upgrade_without_an_override(inventory):
-    assert MOVED in refusals(inventory, "--discard-changes")
+    assert MOVED in refusals(inventory, "etcd.data_dir")
+    assert upgrade(inventory, "--discard-changes") == Exit.REFUSED
 
 
 @pytest.mark.usefixtures("moved")

@@ -1,12 +1,15 @@
 """What an upgrade does where kubeadm runs the control plane, and what it refuses to lose."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from cpkit.change.components import COMPONENTS, Target
 from cpkit.change.kubelets import outdated_kubelets
 from cpkit.errors import UsageError
 from cpkit.inventory.spec import ClusterSpec
-from cpkit.operations.upgrade.kubeadm import refuse_edits
+from cpkit.operations.upgrade import kubeadm
+from cpkit.operations.upgrade.kubeadm import NodeDrift, refuse_edits, refuse_kubeadm_upgrade
 from cpkit.operations.upgrade.plan import plan_upgrade
 from cpkit.operations.upgrade.target import upgrade_target
 from cpkit.snapshot.drift import Difference
@@ -50,3 +53,24 @@ def test_what_an_upgrade_would_undo_is_refused_by_its_lines() -> None:
     )
     (unknown,) = refuse_edits({"cp1": Difference(error="kubeadm is not installed")})
     assert unknown.unknown
+
+
+@pytest.mark.parametrize(
+    ("pending", "discard", "resumed", "expected"),
+    [
+        (["cp1"], False, False, [("etcd.data_dir", "cp1"), ("undone", "wk1"), ("undone", "")]),
+        (["cp1"], True, False, [("etcd.data_dir", "cp1")]),
+        (["cp1"], False, True, [("etcd.data_dir", "cp1"), ("undone", "")]),
+        ([], False, False, [("undone", "wk1")]),
+    ],
+)
+def test_only_nodes_that_are_left_count_and_moved_data_cannot_be_discarded(
+    monkeypatch, pending, discard, resumed, expected
+):
+    drifts = {"cp1": NodeDrift(Difference(MANUAL), ("/new", "/old")), "wk1": NodeDrift(Difference(error="too old"))}
+    monkeypatch.setattr(kubeadm, "read_drift", lambda _, nodes: {node.name: drifts[node.name] for node in nodes})
+    cluster = SimpleNamespace(control_plane=[SimpleNamespace(name="cp1")], workers=[SimpleNamespace(name="wk1")])
+    refusals = refuse_kubeadm_upgrade(
+        cluster, captured(NAME), pending, ["cp1", "wk1"], discard=discard, resumed=resumed
+    )
+    assert [(refusal.rule, refusal.node) for refusal in refusals] == expected
