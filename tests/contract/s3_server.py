@@ -2,12 +2,12 @@
 
 import fcntl
 import os
-import secrets
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 from cpkit.binaries.build import Compiler, find_go
 from cpkit.binaries.cache import Silent, host_arch
@@ -47,7 +47,7 @@ def s3_server(root: Path) -> Iterator[S3Server]:
     (root / "buckets" / "backups").mkdir(parents=True)
     (root / "meta").mkdir()
     port = free_port()
-    server = S3Server(root / "buckets", port, "tester", secrets.token_hex(16))
+    server = S3Server(root / "buckets", port, "tester", Random(0).randbytes(16).hex())
     env = os.environ | {"ROOT_ACCESS_KEY": server.access, "ROOT_SECRET_KEY": server.secret}
     log = (root / "log").open("wb")
     # With metadata in separate files, as not every file system has extended attributes.

@@ -4,12 +4,12 @@ import base64
 import hashlib
 import hmac
 import json
-import os
 import tarfile
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from io import BytesIO
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pyrage
@@ -121,7 +121,7 @@ def encrypt(data: bytes, key: EncryptWith) -> bytes:
 
 def encrypt_with_passphrase(data: bytes, passphrase: bytes, work: int = 18) -> bytes:
     """Encrypt as `age --passphrase` does; pyrage would choose the work factor by the machine's speed."""
-    file_key, salt, nonce = os.urandom(16), os.urandom(16), os.urandom(16)
+    file_key, salt, nonce = (Random(seed).randbytes(16) for seed in range(3))
 
     def text(data: bytes) -> bytes:
         return base64.b64encode(data).rstrip(b"=")

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from random import Random
 
 import pyrage
 import pytest
@@ -33,7 +34,7 @@ KINDS = ("directory", "sftp", "s3")
 @pytest.fixture(scope="module")
 def client(client: MemberClient) -> MemberClient:
     for number in range(40):  # more than one part of an upload to S3
-        client.etcd3.put(f"/registry/secrets/default/{number}", os.urandom(300_000))
+        client.etcd3.put(f"/registry/secrets/default/{number}", Random(number).randbytes(300_000))
     return client
 
 

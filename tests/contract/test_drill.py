@@ -158,10 +158,10 @@ def test_a_backup_of_schema_1_is_drilled_too(drills: Drills) -> None:
 
 def test_a_compaction_between_snapshot_and_hash_does_not_matter(drills: Drills) -> None:
     client = drills.origin.client
-    for _ in range(3):
-        client.etcd3.put("/elsewhere", os.urandom(50))
+    for number in range(3):
+        client.etcd3.put("/elsewhere", f"before {number}")
     at = client.probe()
-    client.etcd3.put("/elsewhere", os.urandom(50))
+    client.etcd3.put("/elsewhere", "after")
 
     def compact_first(manifest: Manifest) -> Manifest:
         client.compact(at)

@@ -1,6 +1,5 @@
 """Maintenance of real etcd members: leadership, compaction, defragmentation, and recovery from NOSPACE."""
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -8,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -137,8 +137,8 @@ def test_a_member_that_formed_its_own_cluster_is_reported_and_the_others_are_not
 def churn(cluster: EtcdCluster, times: int, size: int = 512 * 1024) -> None:
     """Write one key again and again, so that old revisions fill the database."""
     with cluster.members["cp1"].client(timeout=10) as client:
-        for _ in range(times):
-            client.etcd3.put("churn", os.urandom(size))
+        for number in range(times):
+            client.etcd3.put("churn", Random(number).randbytes(size))
 
 
 def confirm(plan: str) -> None:
@@ -155,7 +155,7 @@ def fill(cluster: EtcdCluster) -> None:
 
         def write(prefix: str, size: int) -> None:
             for number in range(1000):
-                client.etcd3.put(f"{prefix}/{number}", os.urandom(size))
+                client.etcd3.put(f"{prefix}/{number}", Random(number).randbytes(size))
 
         with pytest.raises(Exception, match="database space exceeded"):
             write("big", 100 * 1024)

@@ -15,7 +15,9 @@ from cpkit.inventory.template import scalar
 HOSTS = "all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.11}}}}}\n"
 VARIABLES = "cluster_name: prod\ncluster_endpoint: api.example.org\n"
 NAMES = sorted(ClusterSpec.model_fields)
-few_examples = settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+few_examples = settings(
+    max_examples=40, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
+)
 
 
 @pytest.fixture(scope="module")

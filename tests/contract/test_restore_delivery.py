@@ -8,6 +8,7 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -21,7 +22,11 @@ RECEIVE = runpy.run_path(str(PLUGIN))["RECEIVE"]
 
 
 def snapshot() -> bytes:
-    return os.urandom(100_000)
+    return Random(0).randbytes(100_000)
+
+
+def flip_bit(data: bytes, offset: int) -> bytes:
+    return data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
 
 
 def receive(folder: Path, data: bytes, data_sent: bytes | None = None, command: str = "receive") -> Any:
@@ -51,7 +56,7 @@ def test_a_snapshot_that_has_changed_since_is_sent_again(tmp_path: Path) -> None
     data = snapshot()
     receive(tmp_path, data)
     path = next(tmp_path.iterdir())
-    path.write_bytes(data[:500] + b"!" + data[501:])
+    path.write_bytes(flip_bit(data, 500))
     assert receive(tmp_path, data, command="look") == {"there": False}
     assert receive(tmp_path, data) == {"there": True}
     assert path.read_bytes() == data
@@ -76,7 +81,7 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
         (lambda data: data[:-1], "99999 of 100000 bytes"),
         (lambda _: b"", "0 of 100000 bytes"),
         (lambda data: data + b"x", "100001 of 100000 bytes"),
-        (lambda data: data[:5] + b"!!" + data[7:], "with another SHA-256"),
+        (lambda data: flip_bit(data, 5), "with another SHA-256"),
     ],
     ids=["cut", "empty", "longer", "flipped"],
 )

@@ -2,8 +2,8 @@
 
 import base64
 import json
-import secrets
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_the_service_account_key_is_compared_with_its_public_half(
 
 
 def test_encryption_keys_are_distinguished_without_being_revealed(folder: Path) -> None:
-    secret = base64.b64encode(secrets.token_bytes(32)).decode()
+    secret = base64.b64encode(Random(0).randbytes(32)).decode()
     (folder / "encryption.yaml").write_text(encryption_configuration(secret))
     found = agent.keys()
     assert list(found) == [f"{folder}/encryption.yaml#key1"]

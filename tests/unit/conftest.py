@@ -1,4 +1,4 @@
-"""Collect tests faster, and let no Hypothesis example fail for being slow."""
+"""Speed up test collection, and make Hypothesis repeatable and independent of the machine's speed."""
 
 import gc
 
@@ -6,8 +6,8 @@ from hypothesis import settings
 
 
 def pytest_configure() -> None:
-    settings.register_profile("no-deadline", deadline=None)  # a busy machine may be slow
-    settings.load_profile("no-deadline")
+    settings.register_profile("repeatable", deadline=None, derandomize=True)
+    settings.load_profile("repeatable")
     gc.disable()  # what imports and collection allocate stays, so there is no garbage to find
 
 
