@@ -37,7 +37,7 @@ def write_versions(hosts: Path, wanted: Mapping[str, str]) -> Path | None:
     before = read_text(path)
     text = before.replace("\r\n", "\n")
     for name, value in wanted.items():
-        line = re.compile(rf"^{name}: *([\"']?)[0-9.]*\1(?P<comment> *(#.*)?)$", re.MULTILINE)
+        line = re.compile(rf"^{name}: *([\"']?)(?:auto|[0-9.]*)\1(?P<comment> *(#.*)?)$", re.MULTILINE)
         found = line.search(text)
         quote = found[1] if found and found[1] else "" if value.count(".") > 1 else '"'  # bare, 1.36 is a number
         new = f"{name}: {quote}{value}{quote}"

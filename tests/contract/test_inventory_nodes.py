@@ -179,3 +179,11 @@ def test_line_ends_of_windows_are_kept(hosts: Path) -> None:
     assert write_versions(hosts, {"cluster_kubernetes_version": "1.37.2", "cluster_etcd_version": "3.7.0"}) == variables
     after = VARIABLES + "cluster_kubernetes_version: 1.37.2  # ours\ncluster_etcd_version: 3.7.0\n"
     assert variables.read_bytes() == after.replace("\n", "\r\n").encode()
+
+
+@pytest.mark.parametrize("auto", ["auto", '"auto"'])
+def test_an_etcd_version_replaces_auto(hosts: Path, auto: str) -> None:
+    variables = hosts.parent / "group_vars" / "all.yml"
+    variables.write_text(f"{VARIABLES}cluster_etcd_version: {auto}\n")
+    assert write_versions(hosts, {"cluster_etcd_version": "3.6.18"}) == variables
+    assert variables.read_text() == f"{VARIABLES}cluster_etcd_version: {auto.replace('auto', '3.6.18')}\n"
