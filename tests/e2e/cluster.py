@@ -1,7 +1,7 @@
 """A cluster in a lab, with its health, its kubectl and commands on its nodes."""
 
+import itertools
 import json
-import secrets
 import subprocess
 import sys
 import threading
@@ -23,10 +23,11 @@ from tests.e2e.lab import Lab, run_cpkit
 from tests.e2e.load import connector, retry_delay, send_request
 
 POLL = 0.2
-HEALTH_POLL = 1.5  # each reading keeps two processors busy for a second, which delays what is awaited
+HEALTH_POLL = 1.5  # each reading keeps two processors busy for a second, which slows down the cluster
 HEALTHY, NOT_HEALTHY, UNKNOWN = 0, 3, 4
 CLIENTS = 3
 STALLED = 240.0  # seconds; the longest task of a run, which starts an API server, may take 180
+WRITERS = itertools.count()
 ENOUGH = 11  # answers; fewer would prove nothing
 
 
@@ -40,7 +41,27 @@ class Health:
 
     @property
     def summary(self) -> str:
+        """A sentence for failure messages; assert on `voters` instead."""
         return str(self.report["etcd"]["summary"])
+
+    @property
+    def leader(self) -> str:
+        return str(self.report["etcd"]["leader"])
+
+    @property
+    def voters(self) -> tuple[int, int]:
+        """The number of etcd's voting members, and how many of them serve linearizable reads."""
+        etcd = self.report["snapshot"]["etcd"]
+        serving = [
+            status
+            for status in etcd["statuses"].values()
+            if status["leader"] and not (status["error"] or status["learner"] or status["linearizable"])
+        ]
+        return sum(not member["learner"] for member in etcd["members"]), len(serving)
+
+    def host(self, node: str) -> dict[str, Any]:
+        """Return the facts that a node reported, which are empty if it was unreachable."""
+        return self.report["snapshot"]["nodes"][node]["host"] or {}
 
     def problems(self, *levels: str) -> set[tuple[str, str]]:
         """Return (check, node) of every finding of these levels."""
@@ -91,8 +112,9 @@ class Cluster:
         return tuple(node.name for node in load_inventory(self.lab.inventory).control_plane)
 
     @contextmanager
-    def requests_to_service(self, node: str = "cp2") -> Iterator[ServiceRequests]:
-        """Send requests to the Service web from a node while the body runs, for an hour at most."""
+    def requests_to_service(self, node: str = "") -> Iterator[ServiceRequests]:
+        """Send requests to the Service web while the body runs, for an hour at most; by default from cp2, or cp1."""
+        node = node or ("cp2" if "cp2" in self.control_plane else "cp1")
         address = self.kubectl("get", "service", "web", "-o", "jsonpath={.spec.clusterIP}")
         command = [sys.executable, "-m", "cpkit", "lab", "ssh", f"{self.lab.name}/{node}", "--"]
         command += ["sudo", "python3", "-c", REQUEST_LOOP, address]
@@ -112,23 +134,32 @@ class Cluster:
         listed = self.kubectl("get", "pods", "-l", "app=web", "-o", path)
         return dict(line.split(" ", 1) for line in listed.splitlines())
 
+    def kubelet_versions(self) -> list[str]:
+        return self.kubectl("get", "nodes", "-o", "jsonpath={.items[*].status.nodeInfo.kubeletVersion}").split()
+
+    def assert_bootstrap_changes_nothing(self) -> None:
+        """Run `cpkit bootstrap` again, and check that it changes and restarts nothing."""
+        starts = self.unit_starts()
+        assert self.lab.json("bootstrap", "--yes", "--kubeconfig", str(self.kubeconfig))["changed"] == 0
+        assert self.unit_starts() == starts
+
     def restarts(self) -> dict[str, int]:
         """Return how often the containers of each Pod, by its UID, were restarted; the operator's Pods are left out."""
         listed = json.loads(self.kubectl("get", "pods", "--all-namespaces", "--output=json"))["items"]
         return {
-            each["metadata"]["uid"]: sum(one["restartCount"] for one in each["status"].get("containerStatuses", ()))
-            for each in listed
-            if each["metadata"]["namespace"] != "cpkit"
+            pod["metadata"]["uid"]: sum(status["restartCount"] for status in pod["status"].get("containerStatuses", ()))
+            for pod in listed
+            if pod["metadata"]["namespace"] != "cpkit"
         }
 
     def ready_since(self) -> dict[str, tuple[str, str]]:
         """Return for each Node whether it is ready, and since when."""
         listed = json.loads(self.kubectl("get", "nodes", "--output=json"))["items"]
         return {
-            each["metadata"]["name"]: (one["status"], one["lastTransitionTime"])
-            for each in listed
-            for one in each["status"]["conditions"]
-            if one["type"] == "Ready"
+            node["metadata"]["name"]: (condition["status"], condition["lastTransitionTime"])
+            for node in listed
+            for condition in node["status"]["conditions"]
+            if condition["type"] == "Ready"
         }
 
     @property
@@ -167,7 +198,7 @@ class Cluster:
         return self.wait_for_health(lambda health: health.rc == HEALTHY, within)
 
     def wait_for_health(self, condition: Callable[[Health], bool], within: float = 30) -> Health:
-        """Wait until the health fulfils a condition."""
+        """Wait until the health report meets a condition."""
         results: list[Health] = []
 
         def fulfilled() -> bool:
@@ -181,7 +212,7 @@ class Cluster:
         return results[-1]
 
     def vip_holder(self) -> str:
-        """Return the load balancer that has the VIP; should there be several, joined by a comma."""
+        """Return the load balancer that has the VIP, or several joined by commas."""
         outputs = self.on_each(f"ip -o address show to {self.endpoint}", self.balancers)
         return ",".join(name for name, output in outputs.items() if output)
 
@@ -268,7 +299,7 @@ def wait_until(
     describe: Callable[[], str] = lambda: "the condition is still false",
     poll: float = POLL,
 ) -> float:
-    """Wait until a condition is true, and return how many seconds that took."""
+    """Wait until a condition is true, and return how many seconds that took. Raise an AssertionError on timeout."""
     began = time.monotonic()
     while not condition():
         if time.monotonic() - began > within:
@@ -336,7 +367,7 @@ class Writer:
     connect: Callable[[], HTTPSConnection] = field(init=False)
     acknowledged: list[str] = field(default_factory=list)
     number: int = 0
-    prefix: str = field(default_factory=lambda: f"written-{secrets.token_hex(3)}")
+    prefix: str = field(default_factory=lambda: f"written-{next(WRITERS)}")
 
     def __post_init__(self) -> None:
         self.connect = connector(self.cluster.kubeconfig)
@@ -361,6 +392,16 @@ class Writer:
     def missing(self) -> set[str]:
         existing = self.cluster.kubectl("get", "configmaps", "-n", "default", "-o", "name").split()
         return {name for name in self.acknowledged if f"configmap/{name}" not in existing}
+
+
+@contextmanager
+def no_lost_writes(cluster: Cluster) -> Iterator[Traffic]:
+    """Create ConfigMaps while the body runs, and check that none is lost and no existing object is replaced."""
+    before, writer = uids(cluster), Writer(cluster)
+    with traffic(writer, clients=1) as writes:
+        yield writes
+    assert not writer.missing()
+    assert before <= uids(cluster)
 
 
 def uids(cluster: Cluster) -> set[str]:

@@ -9,6 +9,8 @@ import pytest
 from cpkit.inventory.spec import OF_NEW_CLUSTERS
 from tests.e2e.lab import Lab, LabFactory, run_cpkit, set_variables
 
+pytest.register_assert_rewrite(*(f"tests.e2e.{name}" for name in ("background", "playbooks", "upgrades")))
+
 
 @pytest.fixture(scope="session", autouse=True)
 def _ctrl_c() -> None:

@@ -1,20 +1,19 @@
-"""A kubeadm cluster in a lab, and what its tests ask of it."""
+"""Create a kubeadm cluster in a lab, adopt it and inspect it."""
 
 import json
-import re
 from pathlib import Path
 from typing import Any
 
 from cpkit.binaries.fetch import ensure
-from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import API_PORT
 from cpkit.lab.containers import path_on_node
-from cpkit.operations.lab.kubeadm import make_kubeadm_cluster
+from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
 from cpkit.operations.lab.kubeadm_files import KubeadmOptions
 from cpkit.output.progress import TextView
 from cpkit.versions import Version
-from tests.e2e.lab import TIMEOUT, Lab, run_cpkit
+from tests.e2e.cluster import HEALTH_POLL, wait_until
+from tests.e2e.lab import Lab, cpkit, cpkit_json, run_cpkit
 
 KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 STATE = (
@@ -24,35 +23,45 @@ STATE = (
 
 
 def kubeadm_cluster(lab: Lab, *, port: int = API_PORT, **settings: Any) -> float:
-    """Have kubeadm make a cluster with these settings of its ClusterConfiguration; return the seconds it took."""
+    """Create a kubeadm cluster with these ClusterConfiguration settings, and return how many seconds that took."""
     with TextView() as view:
         return make_kubeadm_cluster(lab.name, KubeadmOptions(port, settings), view)
 
 
+def adopt(lab: Lab, directory: Path) -> Lab:
+    """Adopt a lab's cluster, and return the lab with that inventory."""
+    adopted = Lab(lab.name, directory / lab.name)
+    cpkit("adopt", str(adopted.inventory), *adopt_options(lab.name))
+    return adopted
+
+
 def succeed(*words: str) -> str:
-    done = run_cpkit(*words, timeout=TIMEOUT)
-    assert done.returncode == Exit.OK, done.stdout + done.stderr
-    print(done.stdout)  # noqa: T201 - a measurement
-    return done.stdout
+    return cpkit(*words).stdout
 
 
-def drilled_backup(inventory: Path | str, folder: Path) -> Any:
-    """Take a backup, and return what its drill has found."""
-    identity, store = str(folder / "backup.key"), ("--store", str(folder / "store"))
-    recipient = re.findall(r"age1\w+", succeed("backup", "key", identity))[0]
-    succeed("backup", "etcd", "-i", str(inventory), *store, "--recipient", recipient)
-    drilled = succeed("backup", "verify", "latest", *store, "--identity", identity, "--drill", "-o", "json")
-    return json.loads(drilled)[0]["drill"]
+def drilled_backup(inventory: Path | str, directory: Path) -> Any:
+    """Take a backup, restore it in a drill, and return the drill's result."""
+    identity, store = str(directory / "backup.key"), ("--store", str(directory / "store"))
+    recipient = succeed("backup", "key", identity).strip()
+    cpkit("backup", "etcd", "-i", str(inventory), *store, "--recipient", recipient)
+    return cpkit_json("backup", "verify", "latest", *store, "--identity", identity, "--drill")[0]["drill"]
 
 
 def problems(inventory: Path | str) -> dict[tuple[str, str], str]:
-    """What keeps the cluster from being healthy, by check and node."""
-    found = json.loads(run_cpkit("health", "-i", str(inventory), "-o", "json").stdout)["findings"]
-    bad = [each for each in found if each["level"] in {"fail", "unknown"}]
-    return {(each["check"], each["node"]): f"{each['text']}\n{each['hint']}" for each in bad}
+    """Return the text and hint of each failed or unknown health check, by check and node."""
+    findings = json.loads(run_cpkit("health", "-i", str(inventory), "-o", "json").stdout)["findings"]
+    return {
+        (finding["check"], finding["node"]): f"{finding['text']}\n{finding['hint']}"
+        for finding in findings
+        if finding["level"] in {"fail", "unknown"}
+    }
 
 
-# Where Kubernetes' own repository would be.
+def wait_until_healthy(inventory: Path | str, within: float) -> None:
+    wait_until(lambda: not problems(inventory), within, lambda: str(problems(inventory)), HEALTH_POLL)
+
+
+# Stands in for the Kubernetes apt repository.
 REPOSITORY = """\
 cd /root && mkdir -p repository
 for name in kubeadm kubelet kubectl; do
@@ -71,6 +80,6 @@ echo "deb [trusted=yes] file:/root/repository ./" >/etc/apt/sources.list.d/kuber
 
 
 def offer_packages(lab: Lab, node: str, version: Version) -> None:
-    """Give a machine a repository with packages of Kubernetes' programs."""
+    """Give a machine an apt repository with the packages of a Kubernetes version."""
     kubeadm = ensure(version, load_inventory(lab.inventory).spec.etcd)["kubeadm"].path
     lab.on(node, REPOSITORY.format(programs=path_on_node(kubeadm.parent), version=version))

@@ -3,7 +3,8 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ def run_cpkit(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[
 
 
 TIMEOUT = 3600.0  # seconds; far more than any change takes on a slow machine
-BEGIN = "output:"  # what a login prints is before it
+BEGIN = "output:"  # separates a command's output from the login banner
 
 
 def cpkit(*words: str, code: int = Exit.OK) -> subprocess.CompletedProcess[str]:
@@ -37,7 +38,10 @@ def cpkit(*words: str, code: int = Exit.OK) -> subprocess.CompletedProcess[str]:
 
 def cpkit_json(*words: str, code: int = Exit.OK) -> Any:
     """Run a command with `-o json` and return its document, or the last line if it prints JSON lines."""
-    output = cpkit(*words, "-o", "json", code=code).stdout
+    return parse_json(cpkit(*words, "-o", "json", code=code).stdout)
+
+
+def parse_json(output: str) -> Any:
     try:
         return json.loads(output)
     except ValueError:
@@ -49,14 +53,15 @@ class Lab:
     """A running lab."""
 
     name: str
+    adopted: Path | None = None  # an inventory written by `cpkit adopt`, to use instead of the lab's own
 
     @property
     def inventory(self) -> Path:
-        return inventory_dir(self.name)
+        return self.adopted or inventory_dir(self.name)
 
     @property
     def cluster_state(self) -> Path:
-        """The directory with the lock and the runs of its cluster."""
+        """The directory with the cluster's local lock and its runs."""
         return state_dir() / "clusters" / self.name
 
     def runs(self, operation: str) -> list[Path]:
@@ -69,11 +74,11 @@ class Lab:
 
     def cpkit(self, *words: str, code: int = Exit.OK) -> subprocess.CompletedProcess[str]:
         """Run a command against this lab's inventory and check its exit code."""
-        return cpkit(*words, "-i", self.name, code=code)
+        return cpkit(*words, "-i", str(self.adopted or self.name), code=code)
 
     def json(self, *words: str, code: int = Exit.OK) -> Any:
         """Run a command against this lab's inventory and return its JSON result."""
-        return cpkit_json(*words, "-i", self.name, code=code)
+        return cpkit_json(*words, "-i", str(self.adopted or self.name), code=code)
 
     def node_command(self, verb: str, node: str) -> None:
         """Run `cpkit lab VERB` for a node, such as stop, start or pause."""
@@ -94,6 +99,11 @@ class Lab:
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout.partition(BEGIN)[2].strip()
 
+    def restore_stage(self, node: str) -> str:
+        """Return the stage that the latest restore has reached on a node, or an empty string."""
+        marker = self.on(node, "cat /var/lib/cpkit/restore.json 2>/dev/null || echo {}")
+        return str(json.loads(marker).get("stage", ""))
+
     def address(self, node: str) -> str:
         return known_layout(self.name).machine(node).address
 
@@ -104,6 +114,23 @@ def set_variables(lab: Lab, **variables: Any) -> None:
     content = yaml.load(path)
     content.update(variables)
     yaml.dump(content, path)
+
+
+def kubelet_config(lab: Lab, **fields: Any) -> dict[str, Any]:
+    """Return the lab's `kubelet_config` with more fields."""
+    return YAML(typ="safe").load(lab.inventory / "group_vars" / "all.yml")["kubelet_config"] | fields
+
+
+@contextmanager
+def with_variables(lab: Lab, **variables: Any) -> Iterator[None]:
+    """Change a lab's inventory until the block ends."""
+    path = lab.inventory / "group_vars" / "all.yml"
+    original = path.read_text()
+    set_variables(lab, **variables)
+    try:
+        yield
+    finally:
+        path.write_text(original)
 
 
 def configure_backups(lab: Lab, directory: Path) -> Path:

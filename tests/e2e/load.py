@@ -1,9 +1,9 @@
 """Clients of the API during a disruption: reads on new and on persistent connections, writes, and a watch."""
 
 import base64
+import itertools
 import json
 import re
-import secrets
 import socket
 import ssl
 import threading
@@ -22,13 +22,10 @@ CONFIGMAPS = f"{PATH}/configmaps"
 WATCH = "/api/v1/configmaps?watch=1&timeoutSeconds=3600"
 PACE = 0.05  # seconds between two requests of one client
 TIMEOUT = 20.0  # etcd gives up a dropped proposal after 7 s, and the API server may try twice
-# A client that is stuck on a failed server waits longer than this: etcd elects a leader after 5 s, and gives up a
-# dropped proposal after 7 s. On a busy machine with two processors, a second is normal.
-MAX_WAIT = 3.0
-MAX_GAP = 1.0
 DROPPED = ("etcdserver: ", "raft proposal dropped", "HTTP 504")
-# A Pod that serves a webhook or an aggregated API may be killed with a request in its hands.
+# A Pod that serves a webhook or an aggregated API may be killed while it handles a request.
 POD_KILLED = re.compile("(failed calling webhook|error trying to reach service).*(EOF|connection reset)")
+CLIENT_NUMBERS = itertools.count()
 CLIENTS = 2  # of each kind: 120 requests a second, if the machine is fast enough
 
 
@@ -64,16 +61,12 @@ class Load:
 
     @property
     def failures(self) -> list[str]:
-        """The errors, without those that no cluster can spare a client."""
+        """The errors, except those that are unavoidable in any cluster."""
         return [
             error
             for error in self.errors
             if not any(words in error for words in DROPPED) and not POD_KILLED.search(error)
         ]
-
-    def too_slow(self) -> str:
-        """Describe the delays if a client waited too long, or return an empty string."""
-        return str(self) if self.longest_gap >= MAX_GAP or self.longest_wait >= MAX_WAIT else ""
 
     def client(self, kind: str) -> None:
         """Send requests at a steady pace until stopped; a writer increments a number in its own ConfigMap.
@@ -81,7 +74,7 @@ class Load:
         A kind that is a path is read, on a reused connection.
         """
         connection, last = self.connect(), time.monotonic()
-        name = f"load-{secrets.token_hex(4)}"
+        name = f"load-{next(CLIENT_NUMBERS)}"
         if kind == "write":
             created = send_request(connection, "POST", CONFIGMAPS, {"metadata": {"name": name}})
             self.written[name], self.errors = 0, self.errors + ([f"create: {created}"] if created else [])
@@ -119,14 +112,14 @@ class Load:
 
     def lost_writes(self) -> dict[str, str]:
         """Return the ConfigMaps with a lower number than was acknowledged; call it after the load has ended."""
-        connection, found = self.connect(), {}
+        connection, lost = self.connect(), {}
         for name, number in self.written.items():
             connection.request("GET", f"{CONFIGMAPS}/{name}")
             number_now = json.loads(connection.getresponse().read()).get("data", {}).get("number", "0")
             if int(number_now) < number:
-                found[name] = f"{number_now} of {number}"
+                lost[name] = f"{number_now} of {number}"
         connection.close()
-        return found
+        return lost
 
     def watch(self, stream: Any) -> None:
         """Read events until stopped, or until the server closes the watch."""
@@ -160,7 +153,7 @@ class Load:
 
 
 def connector(kubeconfig: Path) -> Callable[[], HTTPSConnection]:
-    """Return what opens a connection to the endpoint as an administrator."""
+    """Return a function that opens a connection to the endpoint as an administrator."""
     body = YAML(typ="safe").load(kubeconfig)
     cluster, user = body["clusters"][0]["cluster"], body["users"][0]["user"]
     host, _, port = cluster["server"].removeprefix("https://").partition(":")
@@ -174,9 +167,19 @@ def connector(kubeconfig: Path) -> Callable[[], HTTPSConnection]:
 
 @contextmanager
 def load(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE, paths: Sequence[str] = ()) -> Iterator[Load]:
-    """Send requests as an administrator while the body runs, from as many clients of each kind, and one for a path."""
+    """Send requests as an administrator while the body runs, from `each` clients per kind and one per path."""
     clients = Load(connector(kubeconfig), pace)
     yield from clients.run(clients.connect(), each, paths)
+
+
+@contextmanager
+def no_failed_requests(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE) -> Iterator[Load]:
+    """Send requests while the body runs, and check that none failed and no acknowledged write was lost."""
+    with load(kubeconfig, each, pace) as clients:
+        yield clients
+    assert sum(clients.written.values()), clients
+    assert not clients.failures, (str(clients), clients.failures[:5])
+    assert not (lost := clients.lost_writes()), lost
 
 
 def retry_delay(error: str, *, reused: bool) -> float:

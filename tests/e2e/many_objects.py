@@ -22,7 +22,10 @@ def copy_object(cluster: Cluster, resource: str, namespace: str, model: str, nam
             batch = names[begin : begin + TRANSACTION]
             # The encoding contains lengths, so a name can only be replaced by one of the same length.
             assert {len(name) for name in batch} == {len(model)}
-            copies = {name: original.replace(uid.encode(), str(uuid.uuid4()).encode()) for name in batch}
+            copies = {
+                name: original.replace(uid.encode(), str(uuid.uuid5(uuid.NAMESPACE_URL, name)).encode())
+                for name in batch
+            }
             puts = [
                 put(f"{prefix}/{name}", data.replace(model.encode(), name.encode())) for name, data in copies.items()
             ]

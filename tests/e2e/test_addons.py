@@ -1,4 +1,4 @@
-"""A running cluster gets logins by OIDC, NetworkPolicies and metrics, and loses them again; each test goes on."""
+"""Enable OIDC, NetworkPolicies and metrics in a running cluster, and disable them again. The tests run in order."""
 
 import json
 import os
@@ -21,19 +21,12 @@ from cpkit.operations.lab.kubeadm import run_as_root
 from cpkit.operations.lab.kubeadm_files import PAUSE
 from tests.e2e.cluster import Cluster, bootstrap, kubectl, wait_until
 from tests.e2e.issuer import Issuer, signed, start_issuer
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit, set_variables
+from tests.e2e.lab import LabFactory, set_variables
 from tests.e2e.workloads import CLOSED, start_workloads, undisturbed
 
-pytestmark = pytest.mark.long(minutes=26)
+pytestmark = pytest.mark.long(minutes=17)
 
 MONITORING = Path(__file__).parents[2] / "docs" / "monitoring"
-
-
-def cpkit(cluster: Cluster, *words: str, code: int = Exit.OK) -> str:
-    done = run_cpkit(*words, "-i", cluster.lab.name, timeout=TIMEOUT)
-    print(done.stdout + done.stderr)  # noqa: T201 - what a user reads
-    assert done.returncode == code
-    return done.stdout + done.stderr
 
 
 def api_servers(cluster: Cluster) -> dict[str, str]:
@@ -41,7 +34,7 @@ def api_servers(cluster: Cluster) -> dict[str, str]:
 
 
 def users(cluster: Cluster, token: str) -> set[str]:
-    """Whom each API server takes the bearer of a token for; empty for nobody."""
+    """Return the user as whom each API server authenticates a token, or an empty string if it rejects it."""
     review = json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}})
     words = ("create", "--filename=-", "--validate=false", "--output=jsonpath={.status.user.username}")
     servers = (f"--server=https://{cluster.lab.address(name)}:6443" for name in cluster.control_plane)
@@ -49,7 +42,7 @@ def users(cluster: Cluster, token: str) -> set[str]:
 
 
 def status(cluster: Cluster, url: str, token: str = "") -> str:
-    """The status with which a URL answers a worker; 000 if it does not."""
+    """Return the HTTP status that a worker gets from a URL, or 000 without a response."""
     header = f"--header 'Authorization: Bearer {token}'" if token else ""
     options = "--silent --max-time 3 --cacert /etc/kubernetes/pki/ca.crt --output /dev/null --write-out %{http_code}"
     return cluster.lab.on("wk1", f"curl {options} {header} {url} || true")
@@ -63,12 +56,11 @@ def dns_pod(cluster: Cluster) -> str:
 
 @pytest.fixture(scope="module")
 def cluster(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    lab = make_lab(nodes=3, balancers=1, workers=2)
-    set_variables(lab, **dict.fromkeys(OF_NEW_CLUSTERS, False))
-    made = bootstrap(lab, tmp_path_factory.mktemp("kubeconfig"))
-    start_workloads(made)
-    made.kubectl("apply", "--filename=-", stdin=CLOSED)
-    return made
+    lab = make_lab(nodes=1, balancers=1, workers=2, addons=False)
+    cluster = bootstrap(lab, tmp_path_factory.mktemp("kubeconfig"))
+    start_workloads(cluster)
+    cluster.kubectl("apply", "--filename=-", stdin=CLOSED)
+    return cluster
 
 
 @pytest.fixture(scope="module")
@@ -79,25 +71,24 @@ def issuers(cluster: Cluster) -> tuple[Issuer, Issuer]:
 def test_an_issuer_with_a_wrong_ca_is_refused(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     first, second = issuers
     set_variables(cluster.lab, kube_apiserver_authentication=[first.entry("one:", certificateAuthority=second.ca)])
-    said = cpkit(cluster, "reconfigure", "--yes", code=Exit.REFUSED)
-    assert f"the issuer {first.url} has a certificate that is not trusted" in said
+    assert first.url in cluster.lab.cpkit("reconfigure", "--yes", code=Exit.REFUSED).stderr.partition("Error: ")[2]
     assert set(cluster.on_each("grep --count jwt /etc/kubernetes/authentication.yaml || true").values()) == {"0"}
 
 
-def test_all_is_switched_on_under_load(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
+def test_everything_is_enabled_under_load(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     assert status(cluster, f"http://{dns_pod(cluster)}:9153/metrics") == "200"
     set_variables(cluster.lab, kube_apiserver_authentication=[issuers[0].entry("one:")], **OF_NEW_CLUSTERS)
     before = api_servers(cluster)
     with undisturbed(cluster):
-        assert "begin to act: kube-system/closed" in cpkit(cluster, "reconfigure", "--yes")
+        assert "kube-system/closed" in cluster.lab.cpkit("reconfigure", "--yes").stderr, "the plan lists the policy"
     assert api_servers(cluster) == before
     assert status(cluster, f"http://{dns_pod(cluster)}:9153/metrics") == "000"
     assert status(cluster, f"http://{dns_pod(cluster)}:8080/health") == "200"
     assert not {check for check, _ in cluster.wait_until_healthy().problems("warn")} & {"api.issuers", "node.policies"}
 
 
-def test_a_hook_of_a_new_pod_reaches_the_network_beside_an_isolated_pod(cluster: Cluster) -> None:
-    """The API has a Pod's address only after its hooks."""
+def test_the_post_start_hook_of_an_isolated_pod_reaches_what_its_policy_allows(cluster: Cluster) -> None:
+    """The API only has a Pod's address after its postStart hooks have finished."""
     policy = {"podSelector": {"matchLabels": {"run": "hooked"}}, "egress": [{"ports": [{"port": 8080}]}]}
     kind = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "hooked"}}
     cluster.kubectl("create", "--filename=-", stdin=json.dumps(kind | {"spec": policy}))
@@ -115,13 +106,13 @@ def test_a_hook_of_a_new_pod_reaches_the_network_beside_an_isolated_pod(cluster:
     cluster.kubectl("delete", "pod/hooked", "networkpolicy/hooked", "--wait=false")
 
 
-def test_deleted_rules_come_back_and_a_node_without_rights_is_named(cluster: Cluster) -> None:
+def test_deleted_rules_are_restored_and_missing_permissions_are_reported(cluster: Cluster) -> None:
     cluster.lab.on("cp1", "nft delete table ip cpkit-policy")
     wait_until(lambda: "cpkit-policy" in cluster.lab.on("cp1", "nft list tables"), 30)
     binding = cluster.kubectl("get", "clusterrolebinding", "cpkit:network-policy", "--output=json")
     cluster.kubectl("delete", "clusterrolebinding", "cpkit:network-policy")
     cluster.lab.on("wk1", "systemctl restart --no-block cpkit-policy")
-    cluster.wait_for_health(lambda health: "HTTP 403" in health.text("node.policies", "wk1"), 90)
+    cluster.wait_for_health(lambda health: "403" in health.text("node.policies", "wk1"), 90)
     cluster.kubectl("create", "--filename=-", stdin=binding)
     cluster.wait_for_health(lambda health: ("node.policies", "wk1") not in health.problems("warn"), 60)
 
@@ -136,9 +127,9 @@ def test_a_group_may_view_and_other_tokens_are_refused(cluster: Cluster, issuers
     assert [status(cluster, f"{api}/{kind}", first.token()) for kind in ("pods", "secrets")] == ["200", "403"]
 
 
-def test_people_log_in_with_kubelogin(cluster: Cluster, tmp_path: Path) -> None:
+def test_users_log_in_with_kubelogin(cluster: Cluster, tmp_path: Path) -> None:
     path, environment = tmp_path / "people.conf", os.environ | {"GOBIN": str(tmp_path)}
-    cpkit(cluster, "kubeconfig", "--oidc", "--kubeconfig", str(path))
+    cluster.lab.cpkit("kubeconfig", "--oidc", "--kubeconfig", str(path))
     subprocess.run(["go", "install", "github.com/int128/kubelogin@v1.36.4"], env=environment, check=True)
     (tmp_path / "kubelogin").rename(tmp_path / "kubectl-oidc_login")
     written = YAML().load(path)
@@ -149,8 +140,8 @@ def test_people_log_in_with_kubelogin(cluster: Cluster, tmp_path: Path) -> None:
     assert "one:ada@example.org" in done.stdout, done.stderr
 
 
-def test_pods_are_scaled_by_what_they_use(cluster: Cluster) -> None:
-    wait_until(lambda: len(cluster.try_kubectl("top", "nodes", "--no-headers")[1].split("%")) == 11, 120, poll=3)
+def test_the_autoscaler_gets_resource_metrics(cluster: Cluster) -> None:
+    wait_until(lambda: len(cluster.try_kubectl("top", "nodes", "--no-headers")[1].split("%")) == 2 * 3 + 1, 120, poll=3)
     words = ["autoscale", "deployment", "coredns", "--namespace=kube-system", "--cpu=10000%", "--min=2", "--max=2"]
     cluster.kubectl(*words)
     measured = ["get", "hpa", "coredns", "--namespace=kube-system", "--output=jsonpath={.status.currentMetrics}"]
@@ -158,7 +149,7 @@ def test_pods_are_scaled_by_what_they_use(cluster: Cluster) -> None:
     cluster.kubectl("delete", "hpa", "coredns", "--namespace=kube-system")
 
 
-def test_metrics_are_only_for_those_who_may_read_them(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
+def test_metrics_require_authorization(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     cluster.kubectl("create", "serviceaccount", "prometheus")
     role = ("--clusterrole=cpkit:metrics-reader", "--serviceaccount=default:prometheus")
     cluster.kubectl("create", "clusterrolebinding", "prometheus", *role)
@@ -173,8 +164,8 @@ def test_metrics_are_only_for_those_who_may_read_them(cluster: Cluster, issuers:
     )
 
 
-@pytest.mark.skipif(not shutil.which("micromamba"), reason="Debian's Prometheus finds no Nodes; conda-forge's does")
-def test_prometheus_reads_all_with_the_files_of_the_docs(cluster: Cluster, tmp_path: Path) -> None:
+def test_prometheus_scrapes_everything_with_the_documented_files(cluster: Cluster, tmp_path: Path) -> None:
+    assert shutil.which("micromamba"), "install micromamba: Debian's Prometheus cannot discover Kubernetes nodes"
     subprocess.run(
         ["micromamba", "create", "-qy", "-p", tmp_path / "env", "-c", "conda-forge", "prometheus"], check=True
     )
@@ -198,7 +189,7 @@ def test_prometheus_reads_all_with_the_files_of_the_docs(cluster: Cluster, tmp_p
         return [] if code else json.loads(out)["data"]["result"]
 
     try:
-        wait_until(lambda: len(query("up == 1")) == 2 * 5 + 5 * 3, 180, lambda: str(query("up")), poll=5)
+        wait_until(lambda: len(query("up == 1")) == 2 * 3 + 5, 180, lambda: str(query("up")), poll=5)
         panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
         for expression in (panel["targets"][0]["expr"].replace("$__rate_interval", "5m") for panel in panels):
             wait_until(lambda: bool(query(expression)), 90, lambda: expression, poll=5)  # noqa: B023
@@ -210,29 +201,32 @@ def test_prometheus_reads_all_with_the_files_of_the_docs(cluster: Cluster, tmp_p
         cluster.kubectl("delete", "pod", "prometheus", "--wait=false")
 
 
-def test_a_second_issuer_is_added_while_the_first_goes_on(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
+def test_a_second_issuer_is_added_without_a_restart(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     first, second = issuers
     broken = second.entry("two:") | {"claimValidationRules": [{"expression": "claims.(", "message": "never"}]}
     set_variables(cluster.lab, kube_apiserver_authentication=[first.entry("one:"), broken])
-    assert "claimValidationRules" in cpkit(cluster, "reconfigure", "--yes", code=Exit.FAILED).partition("refuses")[2]
+    error = cluster.lab.cpkit("reconfigure", "--yes", code=Exit.FAILED).stderr.partition("Error: ")[2]
+    assert "claimValidationRules" in error
     assert users(cluster, first.token()) == {"one:ada@example.org"}
     set_variables(cluster.lab, kube_apiserver_authentication=[first.entry("one:"), second.entry("two:")])
     before = api_servers(cluster)
-    cpkit(cluster, "reconfigure", "--yes")
+    cluster.lab.cpkit("reconfigure", "--yes")
     assert api_servers(cluster) == before
-    assert [users(cluster, each.token()) for each in issuers] == [{"one:ada@example.org"}, {"two:ada@example.org"}]
+    assert [users(cluster, issuer.token()) for issuer in issuers] == [{"one:ada@example.org"}, {"two:ada@example.org"}]
 
 
-def test_a_silent_issuer_is_named_and_stops_nothing(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
+def test_an_unreachable_issuer_is_reported_and_blocks_nothing(cluster: Cluster, issuers: tuple[Issuer, Issuer]) -> None:
     first, second = issuers
     cluster.lab.on("lb1", "systemctl stop issuer-9002")
     set_variables(cluster.lab, kube_apiserver_authentication=[first.entry("one:"), second.entry("other:")])
-    assert f"the issuer {second.url} does not answer" in cpkit(cluster, "reconfigure", "--yes", "--only", "cp1")
-    assert ("api.issuers", "cp1") in cluster.wait_until_healthy().problems("warn")
+    cluster.lab.cpkit("reconfigure", "--yes")
+    health = cluster.wait_until_healthy()
+    assert ("api.issuers", "cp1") in health.problems("warn")
+    assert second.url in health.text("api.issuers", "cp1")
     assert users(cluster, first.token()) == {"one:ada@example.org"}
 
 
-def test_all_is_switched_off_and_flags_and_earlier_tokens_work(
+def test_everything_is_disabled_and_oidc_flags_and_earlier_tokens_work(
     cluster: Cluster, issuers: tuple[Issuer, Issuer]
 ) -> None:
     first, second = issuers
@@ -248,7 +242,7 @@ def test_all_is_switched_off_and_flags_and_earlier_tokens_work(
         kube_apiserver_earlier_keys=[key],
         **dict.fromkeys(OF_NEW_CLUSTERS, False),
     )
-    cpkit(cluster, "reconfigure", "--yes")
+    cluster.lab.cpkit("reconfigure", "--yes")
     assert users(cluster, first.token()) == {"ada@example.org"}
     account = {"name": "default", "uid": cluster.kubectl("get", "sa", "default", "-o", "jsonpath={.metadata.uid}")}
     name = "system:serviceaccount:default:default"

@@ -4,28 +4,27 @@ import base64
 import json
 import os
 import re
-import secrets
 import shutil
 import ssl
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from http.client import HTTPSConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
 
+from cpkit.errors import Exit
 from cpkit.paths import state_dir
 from tests.e2e.cluster import HEALTHY, Cluster, bootstrap, wait_until
-from tests.e2e.lab import Lab, LabFactory, run_cpkit
+from tests.e2e.lab import Lab, LabFactory, cpkit_json, run_cpkit, with_variables
 
-pytestmark = pytest.mark.long(minutes=11)
+pytestmark = pytest.mark.long(minutes=9)
 
-PLAINTEXT = f"plaintext-{secrets.token_hex(8)}"
+PLAINTEXT = "plaintext-5f0c2a9e71d4b836"
 ETCD = "/etc/kubernetes/pki/etcd"
 ETCDCTL = (
     "/opt/cpkit/etcd/current/etcdctl --endpoints https://127.0.0.1:2379 "
@@ -70,7 +69,7 @@ def cluster(dry_run: DryRun, tmp_path_factory: pytest.TempPathFactory) -> Cluste
 
 @pytest.fixture(scope="module")
 def namespace(cluster: Cluster) -> Iterator[str]:
-    name = f"e2e-{secrets.token_hex(3)}"
+    name = "bootstrap-test"
     cluster.kubectl("create", "namespace", name)
     cluster.kubectl("-n", name, "create", "secret", "generic", "encrypted", f"--from-literal=word={PLAINTEXT}")
     cluster.kubectl("-n", name, "create", "configmap", "readable", f"--from-literal=word={PLAINTEXT}")
@@ -80,22 +79,23 @@ def namespace(cluster: Cluster) -> Iterator[str]:
 
 def test_a_dry_run_on_empty_machines_shows_the_changes_and_makes_none(dry_run: DryRun) -> None:
     assert dry_run.rc == 0, dry_run.output
-    assert re.search(r"Dry run: [1-9]\d* changes would be made; nothing was changed", dry_run.output)
+    report = json.loads((dry_run.lab.runs("bootstrap")[0] / "report.json").read_text())
+    assert report["dry_run"]
+    assert report["changed"] > 0
     assert "+ExecStart=/opt/cpkit/etcd/current/etcd" in dry_run.output, "--diff shows the units"
     assert "PRIVATE KEY" not in dry_run.output
     for machine, files in dry_run.before.items():
         assert dry_run.after[machine].splitlines() == files.splitlines(), machine
 
 
-def test_bootstrap_ends_with_a_healthy_cluster_and_names_the_next_commands(cluster: Cluster) -> None:
-    assert "3 voters, 3 healthy: tolerates 1 failure" in cluster.output
+def test_bootstrap_ends_with_a_healthy_cluster_and_prints_the_next_commands(cluster: Cluster) -> None:
     assert f"export KUBECONFIG={cluster.kubeconfig}" in cluster.output
     assert stat.S_IMODE(cluster.kubeconfig.stat().st_mode) == 0o600
     health = cluster.health()
     assert health.rc == HEALTHY, health.problems("fail", "unknown")
-    assert health.summary.startswith("3 voters, 3 healthy: tolerates 1 failure")
-    assert f":{6443}" in cluster.kubectl("config", "view", "-o", "jsonpath={.clusters[0].cluster.server}")
-    assert cluster.endpoint in cluster.kubectl("config", "view", "-o", "jsonpath={.clusters[0].cluster.server}")
+    assert (health.voters, health.report["etcd"]["fault_tolerance"]) == ((3, 3), 1)
+    server = cluster.kubectl("config", "view", "-o", "jsonpath={.clusters[0].cluster.server}")
+    assert server == f"https://{cluster.endpoint}:6443"
 
 
 def test_objects_are_read_as_they_were_written(cluster: Cluster, namespace: str) -> None:
@@ -189,8 +189,8 @@ def test_the_administrators_rights_come_from_a_removable_binding(cluster: Cluste
     groups = json.loads(cluster.kubectl("auth", "whoami", "-o", "json"))["status"]["userInfo"]["groups"]
     assert "kubeadm:cluster-admins" in groups
     assert "system:masters" not in groups
-    found = cluster.on_each("find / -xdev -name 'super-admin*'", (*cluster.control_plane, *cluster.balancers))
-    assert set(found.values()) == {""}
+    files = cluster.on_each("find / -xdev -name 'super-admin*'", (*cluster.control_plane, *cluster.balancers))
+    assert set(files.values()) == {""}
 
 
 def test_health_reads_the_api_with_few_rights_of_its_own(cluster: Cluster) -> None:
@@ -252,90 +252,56 @@ def test_kubeadm_can_read_the_pki(cluster: Cluster) -> None:
             assert re.search(r"\d\d:\d\d UTC +\d+[dy] ", rows[name]), (node, rows[name])
 
 
-def count_changes(output: str) -> int:
-    found = re.search(r"is healthy: (\d+) changes?,", output)
-    assert found, output
-    return int(found[1])
+def test_a_second_run_changes_nothing_even_with_the_inventory_in_reverse_order(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    def reverse(mapping: dict) -> dict:
+        return dict(reversed(list(mapping.items())))
 
-
-def test_a_second_run_changes_nothing_and_restarts_nothing(cluster: Cluster) -> None:
+    inventory = shutil.copytree(cluster.lab.inventory, tmp_path / cluster.lab.name)
+    hosts = YAML().load(inventory / "hosts.yml")
+    groups = hosts["all"]["children"]
+    for group in groups.values():
+        group["hosts"] = reverse(group["hosts"])
+    hosts["all"]["children"] = reverse(groups)
+    YAML().dump(hosts, inventory / "hosts.yml")
     starts = cluster.unit_starts()
-    again = run_cpkit("bootstrap", "-i", cluster.lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
-    assert again.returncode == 0, again.stderr
-    assert count_changes(again.stdout) == 0
-    assert "API availability: 0 of " in again.stdout, "no request through the endpoint failed"
+    assert (
+        cpkit_json("bootstrap", "-i", str(inventory), "--yes", "--kubeconfig", str(cluster.kubeconfig))["changed"] == 0
+    )
+    availability = cluster.lab.report("bootstrap")["availability"]
+    assert availability["requests"] > availability["failed"] == 0
     assert cluster.unit_starts() == starts
 
 
 def test_a_second_run_starts_and_enables_units_that_are_stopped_or_disabled(cluster: Cluster) -> None:
     cluster.lab.on("cp1", "systemctl stop kube-scheduler")
     cluster.lab.on("cp2", "systemctl disable kube-controller-manager")
-    again = run_cpkit("bootstrap", "-i", cluster.lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
-    assert again.returncode == 0, again.stderr
-    assert count_changes(again.stdout) == 2
+    assert cluster.lab.json("bootstrap", "--yes", "--kubeconfig", str(cluster.kubeconfig))["changed"] == 2
     assert cluster.lab.on("cp1", "systemctl is-active kube-scheduler") == "active"
     assert cluster.lab.on("cp2", "systemctl is-enabled kube-controller-manager") == "enabled"
 
 
-@pytest.mark.parametrize(
-    ("change", "undo", "why"),
-    [
-        (
-            "cp -p {unit} /run/kept && sed -i s/--profiling=false/--profiling=true/ {unit}",
-            "mv /run/kept {unit}; systemctl daemon-reload",
-            "these would change: /etc/systemd/system/kube-scheduler.service",
-        ),
-        (
-            "mkdir -p /run/cpkit && touch /run/cpkit/kube-scheduler.service.pending",
-            "rm /run/cpkit/kube-scheduler.service.pending",
-            "kube-scheduler.service was not restarted after its files changed",
-        ),
-    ],
-    ids=["its file differs", "its restart is pending"],
-)
-def test_a_running_unit_with_other_files_is_reported_and_not_restarted(
-    cluster: Cluster, change: str, undo: str, why: str
-) -> None:
-    unit = "/etc/systemd/system/kube-scheduler.service"
-    starts = cluster.unit_starts()
-    cluster.lab.on("cp3", change.format(unit=unit))
-    try:
-        again = run_cpkit("bootstrap", "-i", cluster.lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
-    finally:
-        cluster.lab.on("cp3", undo.format(unit=unit))
-    assert again.returncode != 0
-    assert "kube-scheduler.service is running and" in again.stderr
-    assert why in again.stderr
+def test_a_second_run_reports_changed_settings_and_restarts_nothing(cluster: Cluster) -> None:
+    starts, words = cluster.unit_starts(), ("bootstrap", "--yes", "--kubeconfig", str(cluster.kubeconfig))
+    with with_variables(cluster.lab, etcd_quota_backend_bytes=4 << 30):
+        error = cluster.lab.cpkit(*words, code=Exit.FAILED).stderr
+    assert "/etc/systemd/system/etcd.service" in error
+    assert "cpkit reconfigure" in error
     assert cluster.unit_starts() == starts
-    assert run_cpkit("unlock", "-i", cluster.lab.name, "--yes").returncode == 0
 
 
-def reversed_items(body: Mapping[str, Any]) -> dict[str, Any]:
-    return dict(reversed(list(body.items())))
-
-
-def test_the_order_of_the_inventory_does_not_matter(cluster: Cluster, tmp_path: Path) -> None:
-    starts = cluster.unit_starts()
-    inventory = tmp_path / cluster.lab.name
-    shutil.copytree(cluster.lab.inventory, inventory)
-    hosts = YAML().load(inventory / "hosts.yml")
-    groups = hosts["all"]["children"]
-    for group in groups.values():
-        group["hosts"] = reversed_items(group["hosts"])
-    hosts["all"]["children"] = reversed_items(groups)
-    YAML().dump(hosts, inventory / "hosts.yml")
-    done = run_cpkit("bootstrap", "-i", str(inventory), "--yes", "--kubeconfig", str(cluster.kubeconfig))
-    assert done.returncode == 0, done.stderr
-    assert count_changes(done.stdout) == 0
-    assert cluster.unit_starts() == starts
+def first_run(cluster: Cluster) -> Path:
+    """Return the directory of the run that created the cluster; the dry run came before it."""
+    return cluster.lab.runs("bootstrap")[1]
 
 
 def test_the_printed_ansible_command_works(cluster: Cluster, tmp_path: Path) -> None:
-    line = re.search(r"^Equivalent Ansible command: (.*)$", cluster.output, re.MULTILINE)
-    assert line
+    command = json.loads((first_run(cluster) / "report.json").read_text())["command"]
+    assert command in cluster.output
     programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
-        ["sh", "-c", line[1]],
+        ["sh", "-c", command],
         cwd=tmp_path,
         env=os.environ | {"PATH": programs},
         capture_output=True,
@@ -349,13 +315,12 @@ def test_the_printed_ansible_command_works(cluster: Cluster, tmp_path: Path) -> 
 
 
 def test_a_run_leaves_a_journal_and_a_report(cluster: Cluster) -> None:
-    found = re.search(r"^Run directory: (.*)$", cluster.output, re.MULTILINE)
-    assert found
-    run = Path(found[1])
+    run = first_run(cluster)
+    assert str(run) in cluster.output
     assert stat.S_IMODE(run.stat().st_mode) == 0o700
     journal = [json.loads(line) for line in (run / "run.jsonl").read_text().splitlines()]
     assert journal[0]["event"] == "begun"
-    assert [line["step"] for line in journal if line["event"] == "done"][-1] == "Write the kubeconfig"
+    assert (journal[-1]["event"], journal[-1]["outcome"]) == ("ended", "done")
     assert "PLAY RECAP" in (run / "ansible.log").read_text()
     report = json.loads((run / "report.json").read_text())
     assert report["changed"] > 0
@@ -364,14 +329,14 @@ def test_a_run_leaves_a_journal_and_a_report(cluster: Cluster) -> None:
     assert [step["outcome"] for step in report["steps"]] == ["done"] * len(report["steps"])
 
 
-def test_no_secret_of_the_cluster_is_on_the_operators_disk(cluster: Cluster) -> None:
+def test_no_secret_of_the_cluster_is_on_the_administrators_disk(cluster: Cluster) -> None:
     keys = "find /etc/kubernetes/pki -name '*.key' -exec sed -s -n 2p {} +"
     shown = f"{keys}; sed -n 's/^ *secret: *//p' /etc/kubernetes/encryption.yaml"
     needles = {word.encode() for output in cluster.on_each(shown).values() for word in output.split()}
     assert len(needles) > 10
     state = cluster.lab.cluster_state
-    folders = (state, state_dir() / "labs" / cluster.lab.name, Path.home() / ".ansible", cluster.lab.inventory)
-    files = [path for folder in folders for path in folder.rglob("*") if path.is_file()]
+    directories = (state, state_dir() / "labs" / cluster.lab.name, Path.home() / ".ansible", cluster.lab.inventory)
+    files = [path for directory in directories for path in directory.rglob("*") if path.is_file()]
     assert any(path.name == "ansible.log" for path in files)
     for path in files:
         content = path.read_bytes()

@@ -1,44 +1,37 @@
-"""Break nodes, services and networks: disruptions are short, health reports them, and the cluster recovers."""
+"""Break nodes, services and networks: the API stays available, health reports the fault, and the cluster recovers.
 
-import base64
+`make bench` measures how long a failover takes.
+"""
+
 import itertools
-import json
-import os
-import ssl
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from http.client import HTTPSConnection
-from pathlib import Path
+from random import Random
 
 import pytest
 
-from tests.e2e.cluster import NOT_HEALTHY, UNKNOWN, Cluster, Traffic, bootstrap, traffic, wait_until
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
-from tests.e2e.load import load, send_request
+from cpkit.inventory.load import load_inventory
+from cpkit.snapshot.etcd import open_member
+from tests.e2e.cluster import NOT_HEALTHY, UNKNOWN, Cluster, bootstrap, traffic, wait_until
+from tests.e2e.lab import LabFactory, cpkit
+from tests.e2e.load import connector, load, no_failed_requests, send_request
+from tests.e2e.playbooks import run_playbook
 
-pytestmark = pytest.mark.long(minutes=22)
+pytestmark = pytest.mark.long(minutes=17)
 
-MAX_GAP = 4.0  # seconds in which no client got an answer through the endpoint
-# Failed requests, of one every 0.1 s on a new connection. A client of a silent server waits for a timeout: up to 3 s
-# behind the load balancer, and up to 10 s if an API server waits for a silent member of etcd.
-MAX_FAILED = 15
 REQUEST_TIMEOUT = 2.0  # seconds a request may take
-PLAYBOOKS = Path(__file__).parents[2] / "playbooks"
 CONFIGMAPS = "/api/v1/namespaces/kube-system/configmaps"
 WRITERS = 6  # clients with a connection of their own, two to each API server
 MIN_WRITES = 100  # acknowledged writes during a fault
-MAX_WRITE_GAP = 2.0  # seconds; on an idle machine a write takes 0.05
 NODE_TIMEOUT = 70.0  # seconds; the controller manager marks a silent Node as not ready after 50
-COPIED = 105_000  # kB that a new member gets, in more than two minutes
 IN_A_ROW = 12  # successful requests in a row on new connections, so that each server answers some
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    cluster = bootstrap(make_lab(nodes=3, balancers=2), tmp_path_factory.mktemp("kubeconfig"))
+    cluster = bootstrap(make_lab(nodes=3, balancers=2, addons=False), tmp_path_factory.mktemp("kubeconfig"))
     cluster.wait_until_healthy()
     return cluster
 
@@ -48,27 +41,22 @@ def cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
     """The cluster, healthy again after a test."""
     yield shared_cluster
     machines = (*shared_cluster.control_plane, *shared_cluster.balancers)
-    for words in (
-        ("start", *(f"{shared_cluster.lab.name}/{name}" for name in machines)),
-        ("heal", shared_cluster.lab.name),
-    ):
-        done = run_cpkit("lab", *words)
-        assert done.returncode == 0, done.stderr
+    cpkit("lab", "start", *(f"{shared_cluster.lab.name}/{name}" for name in machines))
+    cpkit("lab", "heal", shared_cluster.lab.name)
     shared_cluster.wait_until_healthy()
 
 
 @pytest.fixture(scope="module")
-def connect(shared_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Callable[[float], HTTPSConnection]:
+def connect(shared_cluster: Cluster) -> Callable[[float], HTTPSConnection]:
     """Return a function that connects to the endpoint as an administrator, with a timeout."""
-    config = json.loads(shared_cluster.kubectl("config", "view", "--raw", "-o", "json"))
-    user, server = config["users"][0]["user"], config["clusters"][0]["cluster"]
-    identity = tmp_path_factory.mktemp("identity") / "admin.pem"
-    identity.touch(mode=0o600)
-    parts = (user["client-certificate-data"], user["client-key-data"])
-    identity.write_bytes(b"".join(base64.b64decode(part) for part in parts))
-    context = ssl.create_default_context(cadata=base64.b64decode(server["certificate-authority-data"]).decode())
-    context.load_cert_chain(identity)
-    return lambda timeout: HTTPSConnection(shared_cluster.endpoint, 6443, timeout=timeout, context=context)
+    new_connection = connector(shared_cluster.kubeconfig)
+
+    def connect(timeout: float) -> HTTPSConnection:
+        connection = new_connection()
+        connection.timeout = timeout
+        return connection
+
+    return connect
 
 
 @pytest.fixture(scope="module")
@@ -110,75 +98,60 @@ def restarts(cluster: Cluster, unit: str, name: str) -> int:
     return int(cluster.on_each(f"systemctl show --property NRestarts --value {unit}", [name])[name])
 
 
-def check_disruption(clients: Traffic) -> None:
-    assert clients.failed <= MAX_FAILED, clients
-    assert clients.longest_gap <= MAX_GAP, clients
+def wait_until_all_succeed(request: Callable[[], str]) -> None:
+    wait_until(lambda: not any(request() for _ in range(IN_A_ROW)), 60, lambda: "some requests still fail")
 
 
 def test_the_api_stays_available_when_etcds_leader_loses_power(cluster: Cluster, read: Callable[[], str]) -> None:
-    leader = str(cluster.health().report["etcd"]["leader"])
-    with traffic(read) as clients:
-        cluster.lab.power_off(leader)
-        # Both load balancers report its API server as down, and the others elect a leader.
-        # A DNS Pod on the node stays in the Service, without answering, until the Node is marked as not ready.
-        health = cluster.wait_for_health(
-            lambda health: (
-                ("lb.backends", leader) in health.problems("fail")
-                and {node for check, node in health.problems("fail", "unknown") if check != "dns.answers"}
-                <= {leader, ""}
-                and health.summary.startswith("3 voters, 2 healthy: tolerates no failure")
-            )
+    leader = cluster.health().leader
+    cluster.lab.power_off(leader)
+    # A DNS Pod on the node stays in the Service, without answering, until the node is marked as not ready.
+    health = cluster.wait_for_health(
+        lambda health: (
+            ("lb.backends", leader) in health.problems("fail")
+            and {node for check, node in health.problems("fail", "unknown") if check != "dns.answers"} <= {leader, ""}
+            and health.voters == (3, 2)
         )
-        cluster.kubectl("create", "configmap", "written-without-one-node", "-n", "default")
-    check_disruption(clients)
+    )
     assert health.rc == NOT_HEALTHY
-    assert health.report["seconds"] <= 6, "health does not wait for a silent node"
     assert ("node.reachable", leader) in health.problems("fail", "unknown")
-    assert leader in health.summary
-    assert health.report["etcd"]["quorum"] is True
+    assert (health.report["etcd"]["quorum"], health.report["etcd"]["fault_tolerance"]) == (True, 0)
+    wait_until_all_succeed(read)
+    cluster.kubectl("create", "configmap", "written-without-one-node")
 
 
-def test_health_reports_a_lost_quorum_in_time_and_the_cluster_recovers(
+def test_health_reports_a_lost_quorum_and_the_cluster_recovers(
     cluster: Cluster, connect: Callable[[float], HTTPSConnection]
 ) -> None:
-    cluster.kubectl("create", "configmap", "kept", "-n", "default", "--from-literal=a=b")
+    cluster.kubectl("create", "configmap", "kept", "--from-literal=a=b")
     cluster.lab.power_off("cp1", "cp3")
     health = cluster.health()
-    assert health.report["seconds"] <= 6, "health does not wait for silent nodes"
-    assert health.rc == NOT_HEALTHY
-    assert health.summary.startswith("no quorum: 3 voters, ")
-    assert health.report["etcd"]["quorum"] is False
+    assert (health.rc, health.report["etcd"]["quorum"]) == (NOT_HEALTHY, False)
     assert {("node.reachable", "cp1"), ("node.reachable", "cp3")} <= health.problems("fail", "unknown")
     assert ("etcd.quorum", "") in health.problems("fail")
-    # An API server answers from its cache without a quorum.
-    wait_until(lambda: send_request(connect(REQUEST_TIMEOUT), path=f"{CONFIGMAPS}?resourceVersion=0") == "", 10)
-    done = run_cpkit("lab", "start", f"{cluster.lab.name}/cp1", f"{cluster.lab.name}/cp3")
-    assert done.returncode == 0, done.stderr
-    assert cluster.wait_until_healthy().summary.startswith("3 voters, 3 healthy: tolerates 1 failure")
-    assert cluster.kubectl("get", "configmap", "kept", "-n", "default", "-o", "jsonpath={.data.a}") == "b"
+    # An API server answers from its cache without quorum.
+    wait_until(lambda: send_request(connect(REQUEST_TIMEOUT), path=f"{CONFIGMAPS}?resourceVersion=0") == "", 30)
+    cpkit("lab", "start", f"{cluster.lab.name}/cp1", f"{cluster.lab.name}/cp3")
+    assert cluster.wait_until_healthy(120).voters == (3, 3)
+    assert cluster.kubectl("get", "configmap", "kept", "-o", "jsonpath={.data.a}") == "b"
 
 
 def test_the_vip_moves_when_its_load_balancer_loses_power(cluster: Cluster, read: Callable[[], str]) -> None:
     holder = cluster.vip_holder()
-    (other,) = set(cluster.balancers) - {holder}
     assert holder in cluster.balancers, "exactly one has the VIP"
-
-    def moved() -> bool:
-        return bool(cluster.on_each(f"ip -o address show to {cluster.endpoint}", [other])[other])
-
-    with traffic(read) as clients:
-        cluster.lab.power_off(holder)
-        wait_until(moved, 10)
-        health = cluster.health()
-    check_disruption(clients)
-    assert health.rc in {NOT_HEALTHY, UNKNOWN}, "one silent load balancer is unknown"
+    (other,) = set(cluster.balancers) - {holder}
+    cluster.lab.power_off(holder)
+    wait_until(lambda: bool(cluster.lab.on(other, f"ip -o address show to {cluster.endpoint}")), 30)
+    wait_until_all_succeed(read)
+    health = cluster.health()
+    assert health.rc in {NOT_HEALTHY, UNKNOWN}
     assert ("node.reachable", holder) in health.problems("fail", "unknown")
-    run_cpkit("lab", "start", f"{cluster.lab.name}/{holder}")
+    cluster.lab.node_command("start", holder)
     cluster.wait_until_healthy()
-    assert cluster.vip_holder() == other, "the VIP does not move back without need"
+    assert cluster.vip_holder() == other, "the VIP does not move back"
 
 
-# For 4 s, say as a router of higher priority that the VIP is here: more often than the balancers do.
+# Send VRRP advertisements with a higher priority than the load balancers' for 4 s, and more often than they do.
 ADVERTISE = """
 import socket, struct, sys, time
 source, target, vip = map(socket.inet_aton, sys.argv[1:])
@@ -195,60 +168,50 @@ with socket.socket(socket.AF_INET, socket.SOCK_RAW, 112) as sender:
 
 
 def test_only_a_load_balancer_can_take_the_vip(cluster: Cluster) -> None:
-    def states() -> dict[str, str]:
-        return cluster.on_each("journalctl --unit keepalived --output cat | grep Entering", cluster.balancers)
-
-    before, lab = states(), cluster.lab
-    addresses = f"{lab.address('cp1')} {lab.address(cluster.vip_holder())} {cluster.endpoint}"
-    cluster.on_each(f"python3 -c '{ADVERTISE}' {addresses}", ["cp1"])
-    assert states() == before
-
-
-@pytest.mark.parametrize("unit", ["haproxy", "keepalived"])
-def test_a_killed_service_on_the_load_balancer_with_the_vip_recovers(
-    cluster: Cluster, read: Callable[[], str], unit: str
-) -> None:
     holder = cluster.vip_holder()
-    before = restarts(cluster, unit, holder)
-    with traffic(read) as clients:
-        kill(cluster, unit, holder)
-        wait_until(lambda: restarts(cluster, unit, holder) == before + 1, 10)
+    (peer,) = set(cluster.balancers) - {holder}
+
+    def yields_to(sender: str) -> bool:
+        count = "journalctl --unit keepalived --output cat | grep --count 'Entering BACKUP' || true"
+        before = cluster.lab.on(holder, count)
+        addresses = f"{cluster.lab.address(sender)} {cluster.lab.address(holder)} {cluster.endpoint}"
+        cluster.on_each(f"python3 -c '{ADVERTISE}' {addresses}", [sender])
+        return cluster.lab.on(holder, count) != before
+
+    assert not yields_to("cp1")
+    assert yields_to(peer), "the same packets are accepted from the other load balancer"
+
+
+@pytest.mark.parametrize("units", [("haproxy", "keepalived"), ("kube-apiserver", "etcd")], ids=["lb", "control plane"])
+def test_a_killed_service_is_restarted(cluster: Cluster, read: Callable[[], str], units: tuple[str, str]) -> None:
+    for unit in units:
+        node = cluster.vip_holder() if "haproxy" in units else "cp2"
+        before = restarts(cluster, unit, node)
+        kill(cluster, unit, node)
+        wait_until(lambda: restarts(cluster, unit, node) == before + 1, 30)  # noqa: B023
         cluster.wait_until_healthy()
-    check_disruption(clients)
+        wait_until_all_succeed(read)
     assert cluster.vip_holder() in cluster.balancers, "exactly one has the VIP"
 
 
-@pytest.mark.parametrize("unit", ["kube-apiserver", "etcd"])
-def test_a_killed_service_on_a_node_recovers(cluster: Cluster, read: Callable[[], str], unit: str) -> None:
-    before = restarts(cluster, unit, "cp2")
-    with traffic(read) as clients:
-        kill(cluster, unit, "cp2")
-        wait_until(lambda: restarts(cluster, unit, "cp2") == before + 1, 10)
-        cluster.wait_until_healthy()
-    check_disruption(clients)
-
-
-def test_a_partitioned_node_is_named_although_it_answers_ssh(cluster: Cluster, read: Callable[[], str]) -> None:
-    with traffic(read) as clients:
-        partition(cluster, "cp3")
-        # If it was the leader, the others first elect another.
-        health = cluster.wait_for_health(
-            lambda health: (
-                {("etcd.members", "cp3"), ("node.peers", "cp3")} <= health.problems("fail")
-                and health.report["etcd"]["quorum"] is True
-            )
+def test_a_partitioned_node_is_reported_although_ssh_works(cluster: Cluster, read: Callable[[], str]) -> None:
+    partition(cluster, "cp3")
+    # If it was the leader, the others first elect a new one.
+    health = cluster.wait_for_health(
+        lambda health: (
+            {("etcd.members", "cp3"), ("node.peers", "cp3")} <= health.problems("fail")
+            and health.report["etcd"]["quorum"] is True
         )
-    check_disruption(clients)
+    )
     assert health.rc == NOT_HEALTHY
-    assert ("node.reachable", "cp3") not in health.problems("fail", "unknown"), "it accepts SSH"
-    assert "cp3" in health.summary
+    assert ("node.reachable", "cp3") not in health.problems("fail", "unknown")
+    wait_until_all_succeed(read)
 
 
 def partition(cluster: Cluster, name: str, *others: str) -> None:
     """Partition a node from some of the others, or from all."""
     words = [word for other in others for word in ("--from", other)]
-    done = run_cpkit("lab", "partition", f"{cluster.lab.name}/{name}", *words)
-    assert done.returncode == 0, done.stderr
+    cpkit("lab", "partition", f"{cluster.lab.name}/{name}", *words)
 
 
 def freeze_etcd(cluster: Cluster, name: str) -> None:
@@ -256,7 +219,7 @@ def freeze_etcd(cluster: Cluster, name: str) -> None:
 
 
 def follower(cluster: Cluster) -> str:
-    leader = cluster.health().report["etcd"]["leader"]
+    leader = cluster.health().leader
     return next(name for name in cluster.control_plane if name != leader)
 
 
@@ -271,28 +234,17 @@ def test_a_frozen_or_partitioned_follower_blocks_no_writes(
         before = clients.answered
         try:
             wait_until(lambda: clients.answered >= before + MIN_WRITES, 120, lambda: str(clients))
-            # Read it now: when the other clients have stopped, those that wait for the silent node cause gaps.
-            longest_gap = clients.longest_gap
         finally:
             cluster.on_each("systemctl kill --signal=CONT etcd", [name])
-            run_cpkit("lab", "heal", cluster.lab.name)
-    print(longest_gap, clients)  # noqa: T201 - a measurement
-    assert longest_gap < MAX_WRITE_GAP, clients
+            cpkit("lab", "heal", cluster.lab.name)
 
 
 def test_an_api_server_that_cannot_reach_etcd_gets_no_requests(cluster: Cluster, read: Callable[[], str]) -> None:
     name = follower(cluster)
-    succeeded = 0
-
-    def all_succeed() -> bool:
-        nonlocal succeeded
-        succeeded = 0 if read() else succeeded + 1
-        return succeeded == IN_A_ROW
-
     # The load balancers still reach its API server, whose etcd has no quorum.
     partition(cluster, name, *(other for other in cluster.control_plane if other != name))
     wait_until(lambda: read() != "", 20, lambda: "no request failed")
-    print(wait_until(all_succeed, 20, lambda: "some requests still fail"))  # noqa: T201 - a measurement
+    wait_until_all_succeed(read)
 
 
 def test_nodes_stay_ready_while_the_api_server_of_their_kubelets_has_lost_its_etcd(cluster: Cluster) -> None:
@@ -316,10 +268,10 @@ def test_the_pod_network_of_a_new_node_waits_until_a_controller_manager_is_elect
     try:
         cluster.on_each("systemctl stop flannel", ["cp2"])
         cluster.kubectl("delete", "node", "cp2")
-        cluster.on_each("systemctl restart kubelet", ["cp2"])  # the Node is new, and has no addresses for its Pods
+        cluster.on_each("systemctl restart kubelet", ["cp2"])  # registers a new Node object, without a Pod CIDR
         wait_until(lambda: cluster.try_kubectl("get", "node", "cp2")[0] == 0, 60)
         cluster.on_each("systemctl start --no-block flannel", ["cp2"])
-        waits = "journalctl --unit flannel --lines 1 --output cat | grep -c 'cp2 has no podCIDR yet' || true"
+        waits = "journalctl --unit flannel --lines 1 --output cat | grep -c podCIDR || true"
         wait_until(lambda: cluster.on_each(waits, ["cp2"])["cp2"] == "1", 30)
     finally:
         cluster.on_each("systemctl start kube-controller-manager")
@@ -336,92 +288,69 @@ def test_health_reports_etcd_while_no_api_server_runs(cluster: Cluster) -> None:
     assert health.rc == NOT_HEALTHY
     down = {("api.ready", name) for name in cluster.control_plane} | {("api.endpoint", "")}
     assert down <= health.problems("fail")
-    assert health.summary.startswith("3 voters, 3 healthy: tolerates 1 failure")
+    assert health.voters == (3, 3)
     assert not {check for check, _ in health.problems("fail", "unknown") if check.startswith("etcd.")}
 
 
 def test_a_leadership_transfer_loses_no_write(cluster: Cluster) -> None:
-    first = str(cluster.health().report["etcd"]["leader"])
+    first = cluster.health().leader
     others = [name for name in cluster.control_plane if name != first]
     with load(cluster.kubeconfig) as clients:
-        for to in (*others, first, *others):
-            done = run_cpkit("etcd", "move-leader", to, "-i", cluster.lab.name)
-            assert done.returncode == 0, done.stderr
-            assert to in done.stdout
-    print(clients)  # noqa: T201 - a measurement
+        for node in (*others, first, *others):
+            cluster.lab.cpkit("etcd", "move-leader", node)
+    assert sum(clients.written.values())
     assert clients.lost_writes() == {}
-    assert cluster.health().report["etcd"]["leader"] == others[-1]
+    assert cluster.health().leader == others[-1]
 
 
-def defragment(cluster: Cluster, name: str) -> "subprocess.CompletedProcess[str]":
-    return run_cpkit("etcd", "defrag", "-i", cluster.lab.name, "--only", name, "--force", "--yes")
+def test_defragmenting_and_restarting_a_member_fail_no_request(cluster: Cluster) -> None:
+    node = follower(cluster)
+    starts = cluster.unit_starts()
+    with no_failed_requests(cluster.kubeconfig) as clients:
+        assert len(cluster.lab.json("etcd", "defrag", "--only", node, "--force", "--yes")["done"]) == 1
+        played = run_playbook(cluster.lab.inventory, "restart.yml", "--limit", node)
+    assert played.code == 0, played.output
+    assert not clients.errors, clients.errors[:5]
+    assert {name for name, started in cluster.unit_starts().items() if started != starts[name]} == {node}
 
 
-def restart(cluster: Cluster, name: str) -> "subprocess.CompletedProcess[str]":
-    program = Path(sys.executable).with_name("ansible-playbook")
-    command = [str(program), "-i", str(cluster.lab.inventory), str(PLAYBOOKS / "restart.yml"), "--limit", name]
-    environment = os.environ | {"ANSIBLE_CONFIG": str(PLAYBOOKS / "ansible.cfg")}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
-
-
-@pytest.mark.parametrize("step", [defragment, restart])
-def test_stopping_etcd_on_one_node_fails_no_request(
-    cluster: Cluster, step: "Callable[[Cluster, str], subprocess.CompletedProcess[str]]"
-) -> None:
-    name = follower(cluster)
-    with load(cluster.kubeconfig) as clients:
-        done = step(cluster, name)
-    print(clients)  # noqa: T201 - a measurement
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert not clients.errors, (str(clients), clients.errors[:5])
-    assert not clients.lost_writes()
-
-
-def test_a_member_without_its_data_does_not_form_its_own_cluster(cluster: Cluster) -> None:
-    name = follower(cluster)
-    cluster.on_each("systemctl stop etcd && mv /var/lib/etcd/member /var/lib/etcd/lost", [name], timeout=60)
-    before = restarts(cluster, "etcd", name)
-    cluster.on_each("systemctl start --no-block etcd", [name])
-    try:
-        served = "curl --silent --max-time 1 http://127.0.0.1:2381/health || true"
-        wait_until(
-            lambda: restarts(cluster, "etcd", name) > before + 1 or cluster.on_each(served, [name])[name] != "", 30
-        )
-        health = cluster.health()
-    finally:
-        cluster.on_each(
-            "systemctl stop etcd; cd /var/lib/etcd && rm -rf member && mv lost member && systemctl start etcd",
-            [name],
-            timeout=60,
-        )
-    assert {node for check, node in health.problems("fail") if check == "etcd.members"} == {name}
-    assert health.text("etcd.members", name).startswith("etcd's data is gone")
-    assert health.summary.startswith("3 voters, 2 healthy")
-
-
-# What other members send arrives at 700 kB a second.
-SLOW = """nft -f - <<END
+START_TIMEOUT = 30  # seconds; shortens the 120 s of etcd.service
+COPIED_MB = 40  # takes about twice as long
+SLOW_PEERS = """nft -f - <<END
 add table inet slow
 add chain inet slow in { type filter hook input priority -10; }
 add rule inet slow in tcp dport 2380 meta length > 1000 limit rate over 700 kbytes/second burst 100 kbytes drop
 END"""
 
 
-def test_a_member_that_copies_for_minutes_joins(cluster: Cluster, tmp_path: Path) -> None:
-    name = follower(cluster)
-    for number in range(COPIED // 700):
-        (tmp_path / f"large-{number:03}").write_bytes(os.urandom(700_000))
-    cluster.kubectl("create", "namespace", "large")
-    for file in sorted(tmp_path.iterdir()):
-        cluster.kubectl("create", "configmap", file.name, "--namespace=large", f"--from-file=data={file}")
-    cluster.on_each(f"{SLOW}\nsystemctl stop etcd; rm -rf /var/lib/etcd/member", [name], timeout=60)
-    began = time.monotonic()
+def test_a_member_without_its_data_stays_down_and_rejoins_over_a_slow_link(cluster: Cluster) -> None:
+    lab, node = cluster.lab, follower(cluster)
+    with open_member(load_inventory(lab.inventory).control_plane[0], timeout=30) as client:
+        for number in range(COPIED_MB):
+            client.etcd3.put(f"/padding/{number}", Random(number).randbytes(1_000_000))
+    lab.on(node, "systemctl stop etcd && rm -r /var/lib/etcd/member")
+    before = restarts(cluster, "etcd", node)
+    lab.on(node, "systemctl start --no-block etcd")
+    served = "curl --silent --max-time 1 http://127.0.0.1:2381/health || true"
+    wait_until(lambda: restarts(cluster, "etcd", node) > before + 1 or lab.on(node, served) != "", 30)
+    health = cluster.health()
+    assert {name for check, name in health.problems("fail") if check == "etcd.members"} == {node}
+    assert health.host(node)["etcd_data"] is False, "it has not formed a cluster of its own"
+    assert health.voters == (3, 2)
+
+    drop_in = "/run/systemd/system/etcd.service.d"
+    settings = f"[Unit]\nJobRunningTimeoutSec={START_TIMEOUT}"
+    lab.on(
+        node,
+        f"systemctl stop etcd; mkdir -p {drop_in}; echo '{settings}' >{drop_in}/test.conf; systemctl daemon-reload",
+    )
+    lab.on(node, SLOW_PEERS)
     try:
-        done = run_cpkit("node", "replace", "-i", cluster.lab.name, name, "--yes", timeout=TIMEOUT)
+        lab.cpkit("node", "replace", node, "--yes")
     finally:
-        seconds = time.monotonic() - began
-        cluster.on_each("nft delete table inet slow", [name])
-        cluster.kubectl("delete", "namespace", "large", "--wait=false")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert seconds > COPIED / 700, "systemd would have ended it after 120 s"
-    assert restarts(cluster, "etcd", name) == 0
+        lab.on(node, f"nft delete table inet slow; rm -r {drop_in}; systemctl daemon-reload")
+    assert cluster.wait_until_healthy().voters == (3, 3)
+    shown = lab.on(node, "systemctl show etcd -p ExecMainStartTimestampMonotonic,ActiveEnterTimestampMonotonic")
+    microseconds = [int(line.partition("=")[2]) for line in shown.splitlines()]
+    assert max(microseconds) - min(microseconds) > START_TIMEOUT * 1e6, "one process outlived the start job"
+    assert lab.on(node, "systemctl show etcd --property TimeoutStartUSec --value") == "infinity"

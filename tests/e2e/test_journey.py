@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -46,11 +47,16 @@ class Journey:
         return self.cluster.kubectl("get", kind, name, "-o", "jsonpath={.metadata.uid}")
 
 
-@pytest.fixture(scope="module", params=["", pytest.param("all", marks=pytest.mark.long)], ids=["fresh", "lived_in"])
-def journey(request: Any, make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Journey:
-    """Fresh machines, and ones that have every trait of docs/machines.md with which a cluster works."""
+@pytest.fixture(scope="module")
+def traits() -> str:
+    """The value of `cpkit lab up --like`: none, for fresh machines."""
+    return ""
+
+
+@pytest.fixture(scope="module")
+def journey(traits: str, make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Journey:
     folder = tmp_path_factory.mktemp("journey")
-    lab = make_lab(nodes=3, balancers=2, workers=2, spare=1, like=request.param)
+    lab = make_lab(nodes=3, balancers=2, workers=2, spare=1, like=traits)
     key = folder / "backup.key"
     recipient = run_cpkit("backup", "key", str(key)).stdout.strip()
     with (lab.inventory / "group_vars" / "all.yml").open("a") as file:
@@ -59,9 +65,10 @@ def journey(request: Any, make_lab: LabFactory, tmp_path_factory: pytest.TempPat
 
 
 def test_bootstrap_installs_a_healthy_cluster_and_a_second_run_changes_nothing(journey: Journey) -> None:
-    assert journey.cluster.wait_until_healthy().summary.startswith("3 voters, 3 healthy")
+    assert journey.cluster.wait_until_healthy().voters == (3, 3)
     before = journey.cluster.unit_starts()
-    assert "0 changes" in journey.cpkit("bootstrap", "--yes")
+    journey.cpkit("bootstrap", "--yes")
+    assert journey.cluster.lab.report("bootstrap")["changed"] == 0
     assert journey.cluster.unit_starts() == before
     journey.cpkit("plan")
 
@@ -116,13 +123,14 @@ def test_a_restore_recovers_deleted_objects(journey: Journey) -> None:
 def test_a_lost_machine_is_replaced_under_load(journey: Journey) -> None:
     lab = journey.cluster.lab
     mistyped = run_cpkit("node", "remove", "cp33", "-i", lab.name)
-    assert (mistyped.returncode, "Did you mean cp3?" in mistyped.stderr) == (Exit.USAGE, True)
+    assert mistyped.returncode == Exit.USAGE
+    assert re.search(r"\bcp3\b", mistyped.stderr), "the error suggests the right name"
     lab.power_off("cp3")
-    # Whoever was just connecting to it gets no answer, until the balancers know.
+    # Requests can still be sent to cp3 until the load balancers notice that it is down.
     journey.cluster.wait_for_health(lambda health: ("lb.backends", "cp3") in health.problems("fail"))
     with undisturbed(journey.cluster, besides="cp3"):
         journey.cpkit("node", "replace", "cp3", "--address", lab.address("sp1"), "--yes")
-    assert journey.cluster.wait_until_healthy().summary.startswith("3 voters, 3 healthy")
+    assert journey.cluster.wait_until_healthy().voters == (3, 3)
 
 
 def test_an_open_backup_is_served_until_ctrl_c(journey: Journey) -> None:

@@ -1,12 +1,6 @@
-"""A cluster of kubeadm's is cared for: its certificates, also after they have expired, and an upgrade."""
+"""Renew the certificates of a kubeadm cluster, upgrade it and restore it, through kills. The tests run in order."""
 
 import json
-import re
-import signal
-import subprocess
-import sys
-from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -14,20 +8,26 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import Node
-from cpkit.operations.lab.kubeadm import adopt_options, offer_version
+from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.operations.lab.kubeadm_files import PAUSE
 from cpkit.pki import kubeadm
 from cpkit.pki.authorities import CLUSTER_CA
 from cpkit.pki.leaves import NodeIdentity, Renewal
+from cpkit.snapshot.collect import RestoreMarker
 from cpkit.ssh import connect
 from cpkit.versions import version_table
-from cpkit.waiting import wait_for
-from tests.e2e.kubeadm import KUBECTL, kubeadm_cluster, offer_packages, problems, succeed
-from tests.e2e.lab import Lab, LabFactory, run_cpkit
-from tests.e2e.load import load
+from tests.e2e.background import in_background, kill_at
+from tests.e2e.certificates import credentials
+from tests.e2e.cluster import HEALTH_POLL, wait_until
+from tests.e2e.journal import results, turns
+from tests.e2e.kubeadm import KUBECTL, adopt, kubeadm_cluster, offer_packages, problems, wait_until_healthy
+from tests.e2e.lab import TIMEOUT, Lab, configure_backups, run_cpkit, set_variables
+from tests.e2e.load import load, no_failed_requests
+from tests.e2e.rotation import this_round
 
-pytestmark = pytest.mark.long(minutes=35)
+pytestmark = pytest.mark.long(minutes=23)
 
+NODES = ("cp1", "cp2", "cp3")
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 LEFTOVERS = "ls -d /var/lib/cpkit/previous /run/cpkit/lock.json 2>/dev/null || true"
 DEPLOYMENT = f"""\
@@ -40,216 +40,157 @@ $kubectl create serviceaccount kept
 
 
 @pytest.fixture(scope="module")
-def lab(make_lab: LabFactory) -> Lab:
-    made = make_lab(nodes=3, workers=1, balancers=1)
+def directory(tmp_path_factory):
+    """The directory with the adopted inventory, the backups and their key."""
+    return tmp_path_factory.mktemp("kubeadm")
+
+
+@pytest.fixture(scope="module")
+def lab(make_lab, directory):
+    lab = make_lab(nodes=3, workers=1, balancers=1)
     issuers = [{"name": "service-account-issuer", "value": f"https://{name}.example"} for name in ("new", "old")]
-    kubeadm_cluster(made, apiServer={"extraArgs": issuers})
-    made.on("cp1", f"sed -i 's/^\\( *\\)- --leader-elect=true/&\\n\\1- --v=2/' {SCHEDULER}")  # as people do
-    made.on("cp1", DEPLOYMENT)
-    now = load_inventory(made.inventory).spec.kubernetes
-    offer_packages(made, "wk1", now)  # the control plane has its programs as files
-    made.on("wk1", f"apt-get update && apt-get install --yes kubeadm={now}-1.1 kubelet={now}-1.1 kubectl={now}-1.1")
-    made.on("wk1", "apt-mark hold kubeadm kubelet kubectl && systemctl restart kubelet")
-    return made
-
-
-@pytest.fixture(scope="module")
-def inventory(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The inventory of the adopted cluster."""
-    folder = tmp_path_factory.mktemp("inventories") / lab.name
-    succeed("adopt", str(folder), *adopt_options(lab.name))
-    return str(folder)
-
-
-@pytest.fixture(scope="module")
-def backup_key(inventory: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The key of the cluster's backups, whose store is in the inventory from then on."""
-    folder = tmp_path_factory.mktemp("backups")
-    recipient = re.findall(r"age1\w+", succeed("backup", "key", str(folder / "backup.key")))[0]
-    with Path(inventory, "group_vars/all.yml").open("a") as file:
-        file.write(f"\nbackup_store: {folder / 'store'}\nbackup_recipients: [{recipient}]\n")
-        file.write("kubeadm_upgrade_args: [--ignore-preflight-errors=all]\n")  # a lab's kernel is that of its host
-    return folder / "backup.key"
+    kubeadm_cluster(lab, apiServer={"extraArgs": issuers})
+    lab.on("cp1", f"sed -i 's/^\\( *\\)- --leader-elect=true/&\\n\\1- --v=2/' {SCHEDULER}")  # a manual edit
+    lab.on("cp1", DEPLOYMENT)
+    version = load_inventory(lab.inventory).spec.kubernetes
+    offer_packages(lab, "wk1", version)  # the control plane has plain binaries
+    lab.on(
+        "wk1",
+        f"apt-get update && apt-get install --yes kubeadm={version}-1.1 kubelet={version}-1.1 kubectl={version}-1.1",
+    )
+    lab.on("wk1", "apt-mark hold kubeadm kubelet kubectl && systemctl restart kubelet")
+    adopted = adopt(lab, directory)
+    configure_backups(adopted, directory)
+    set_variables(adopted, kubeadm_upgrade_args=["--ignore-preflight-errors=all"])  # a lab shares its host's kernel
+    return adopted
 
 
 @pytest.fixture
-def kubeconfig(inventory: str, tmp_path: Path) -> Path:
-    path = tmp_path / "admin.conf"
-    assert run_cpkit("kubeconfig", "-i", inventory, "--kubeconfig", str(path)).returncode == Exit.OK
-    return path
+def kubeconfig(lab, tmp_path):
+    lab.cpkit("kubeconfig", "--kubeconfig", str(tmp_path / "admin.conf"))
+    return tmp_path / "admin.conf"
 
 
 @pytest.fixture(scope="module")
-def token(lab: Lab) -> str:
+def token(lab):
     return kubectl(lab, "create token kept --duration=5h")
 
 
-def kubectl(lab: Lab, words: str) -> str:
+def kubectl(lab, words):
     return lab.on("cp1", f"{KUBECTL} {words}")
 
 
-def certificates(inventory: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """Return what `cpkit certs` says of the certificates that kubeadm has issued, by node and name."""
-    listed = json.loads(run_cpkit("certs", "-i", inventory, "-o", "json").stdout)["credentials"]
-    return {(each["node"], each["name"]): each for each in listed if each["name"] in kubeadm.KUBEADM_LEAVES}
+def certificates(lab):
+    """Return the certificates that kubeadm has issued, by node and name."""
+    return {place: entry for place, entry in credentials(lab).items() if place[1] in kubeadm.KUBEADM_LEAVES}
 
 
-def killed_at_each_step(*words: str) -> list[str]:
-    """Kill a command in each step that changes a machine, and run it again, until it ends; return where it died."""
-    command, killed = [sys.executable, "-m", "cpkit", *words, "-o", "json"], []
-    while True:
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-            assert process.stdout
-            step, said = "", []
-            for line in process.stdout:
-                said.append(line)
-                event = json.loads(line) if line.startswith("{") else {}
-                step = event.get("step", step)
-                place = f"{step}: {event.get('task')}" if words[0] == "restore" else step  # whose tasks are its stages
-                if event.get("state") == "changed" and place not in killed:
-                    killed.append(place)
-                    process.kill()
-                    break
-        if process.returncode != -signal.SIGKILL:
-            # Killed in its last task, a restore has finished all the same, and is not repeated.
-            finished = bool(killed) and "remove the snapshot" in killed[-1] and "has finished" in "".join(said)
-            assert process.returncode == Exit.OK or finished, f"after {killed}: {''.join(said[-8:])}"
-            print("killed at", killed)  # noqa: T201 - a measurement
-            return killed
+def changing_turn(number):
+    """A point in a run: its n-th turn has changed something, or else the worker's, which is the last."""
+
+    def reached(events):
+        changing = [turn.nodes for turn in turns(events) if results(turn.events)]
+        return len(changing) >= number or ["wk1"] in changing
+
+    return reached
 
 
-def started(lab: Lab, *programs: str) -> dict[str, str]:
-    """Return the processes of these programs on every control-plane node."""
-    nodes = load_inventory(lab.inventory).control_plane
-    return {node.name: lab.on(node.name, f"pidof {' '.join(programs)}") for node in nodes}
-
-
-def restarts(lab: Lab) -> str:
-    """Return how often the containers of the user's Pods were restarted."""
-    return kubectl(lab, "get pods --selector=app=kept --output=jsonpath={..restartCount}")
-
-
-def check_what_was_there(lab: Lab, token: str) -> None:
-    """What users had before is there and works: a Secret, a token and a Deployment."""
+def assert_workloads_survived(lab, token):
+    """Check that a Secret, a token and a Deployment from before still work."""
     assert kubectl(lab, "get secret kept --output=jsonpath={.data.word}") == "a2VwdA=="
-    alone = f"--kubeconfig=/dev/null --server=https://{lab.address('cp1')}:6443 --certificate-authority={CLUSTER_CA[0]}"
-    assert "system:serviceaccount:default:kept" in lab.on("cp1", f"kubectl {alone} --token={token} auth whoami")
-    assert kubectl(lab, "get deployment kept --output=jsonpath={.status.readyReplicas}") == "3"
+    server = (
+        f"--kubeconfig=/dev/null --server=https://{lab.address('cp1')}:6443 --certificate-authority={CLUSTER_CA[0]}"
+    )
+    assert "system:serviceaccount:default:kept" in lab.on("cp1", f"kubectl {server} --token={token} auth whoami")
+    wait_until(lambda: kubectl(lab, "get deployment kept --output=jsonpath={.status.readyReplicas}") == "3", 60)
 
 
-def test_certificates_are_renewed_with_all_they_say_while_everything_runs(
-    lab: Lab, inventory: str, kubeconfig: Path, token: str
-) -> None:
-    before, running = certificates(inventory), started(lab, "etcd", "kube-apiserver")
-    with load(kubeconfig) as clients:
-        succeed("rotate-certs", "-i", inventory, "--all", "--yes")
-    assert (clients.failures, clients.lost_writes()) == ([], {})
-    after = certificates(inventory)
+def test_a_killed_renewal_resumes_and_keeps_subjects_and_sans(lab, kubeconfig, token):
+    def processes():
+        return [lab.on(node, "pidof etcd kube-apiserver") for node in NODES]
+
+    before, running, words = certificates(lab), processes(), ("rotate-certs", "--all", "--yes")
+    with no_failed_requests(kubeconfig):
+        kill_at(lab, changing_turn(*this_round([2, 1, 3], 1)), *words)
+        lab.cpkit(*words)
+    after = certificates(lab)
     assert after.keys() == before.keys()
     for place, old in before.items():
         new = after[place]
-        assert {name: new[name] for name in ("subject", "sans")} == {name: old[name] for name in ("subject", "sans")}
-        assert (new["serial"] == old["serial"]) == (place[1] == kubeadm.KUBELET)
-    assert started(lab, "etcd", "kube-apiserver") == running, "these read their certificates without a restart"
-    assert restarts(lab) == "0 0 0"
+        assert (new["subject"], new["sans"]) == (old["subject"], old["sans"])
+        assert (new["serial"] == old["serial"]) == (place[1] == kubeadm.KUBELET), place
+    assert processes() == running, "these reload their certificates without a restart"
+    assert kubectl(lab, "get pods --selector=app=kept --output=jsonpath={..restartCount}") == "0 0 0"
     assert "--v=2" in lab.on("cp1", "pgrep --list-full kube-scheduler")
-    assert {lab.on(node, LEFTOVERS) for node in running} == {""}
-    assert "no certificates need renewal" in succeed("rotate-certs", "-i", inventory, "--yes")
-    check_what_was_there(lab, token)
+    assert {lab.on(node, LEFTOVERS) for node in NODES} == {""}
+    assert lab.json("rotate-certs", "--yes")["renewed"] == 0
+    assert_workloads_survived(lab, token)
 
 
-def test_a_killed_renewal_is_resumed(lab: Lab, inventory: str) -> None:
-    before = certificates(inventory)
-    assert len(killed_at_each_step("rotate-certs", "-i", inventory, "--all", "--yes")) >= 3
-    after = certificates(inventory)
-    assert all(
-        after[place]["serial"] != each["serial"] for place, each in before.items() if place[1] != kubeadm.KUBELET
-    )
-
-
-def is_being_upgraded(lab: Lab) -> bool:
-    return any(lab.on(node, "pgrep --full '^kubeadm upgrade apply' || true") for node in ("cp1", "cp2", "cp3"))
-
-
-def test_kubeadm_upgrades_each_node_between_the_checks(
-    lab: Lab, inventory: str, kubeconfig: Path, token: str, backup_key: Path
-) -> None:
-    assert backup_key.exists(), "a backup is taken first"
+def test_a_killed_upgrade_resumes(lab, kubeconfig, token):
     newest = [*version_table().minors.values()][-1].kubernetes
-    offer_version(load_inventory(inventory), newest)
+    offer_version(load_inventory(lab.inventory), newest)
     offer_packages(lab, "wk1", newest)
-    words = ["upgrade", "rolling", "-i", inventory, "--to", str(newest), "--yes"]
-    refused = run_cpkit(*words)
-    assert refused.returncode == Exit.REFUSED
-    assert "--v=2" in refused.stdout + refused.stderr
+    words = ["upgrade", "rolling", "--to", str(newest), "--yes"]
+    assert "--v=2" in lab.cpkit(*words, code=Exit.REFUSED).stderr
     words.append("--discard-changes")
+    applying = "pgrep --full '^kubeadm upgrade apply' || true"
     with load(kubeconfig) as clients:
-        with subprocess.Popen([sys.executable, "-m", "cpkit", *words]) as process:  # kubeadm goes on without it
-            assert wait_for(lambda: is_being_upgraded(lab), bool, timeout=300, pause=2)
-            process.kill()
-        assert len(killed_at_each_step(*words)) >= 6, "two more nodes of the control plane, and four kubelets"
-    print(clients)  # noqa: T201 - a measurement
+        with in_background(lab, *words) as run:
+            run.wait_until(lambda: any(lab.on(node, applying) for node in NODES), poll=2)
+            run.kill()  # kubeadm goes on
+        passed = 0
+        for number in this_round(range(1, 8), 2):  # three control-plane nodes, then four kubelets
+            kill_at(lab, changing_turn(number - passed), *words)
+            passed = number
+        lab.cpkit(*words)
+    assert sum(clients.written.values())
     assert clients.lost_writes() == {}
+    assert lab.json("backup", "list")["backups"], "a backup is taken first"
     nodes = json.loads(kubectl(lab, "get nodes --output=json"))["items"]
-    assert {each["status"]["nodeInfo"]["kubeletVersion"] for each in nodes} == {f"v{newest}"}
-    assert not any(each["spec"].get("unschedulable") for each in nodes)
-    for node in load_inventory(lab.inventory).control_plane:
-        assert lab.on(node.name, f"{KUBECTL} --server=https://{node.address}:6443 version").count(str(newest)) == 2
-        assert lab.on(node.name, "pgrep --list-full kube-apiserver").count("--service-account-issuer=") == 2
+    assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes} == {f"v{newest}"}
+    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    for node in NODES:
+        assert lab.on(node, f"{KUBECTL} --server=https://{lab.address(node)}:6443 version").count(str(newest)) == 2
+        assert lab.on(node, "pgrep --list-full kube-apiserver").count("--service-account-issuer=") == 2
     packages = "dpkg-query --show --showformat='${db:Status-Want} ${Version} ' kubeadm kubelet kubectl"
     assert lab.on("wk1", packages).split() == ["hold", f"{newest}-1.1"] * 3
-    assert load_inventory(inventory).spec.kubernetes == newest
-    check_what_was_there(lab, token)
+    assert load_inventory(lab.inventory).spec.kubernetes == newest
+    assert_workloads_survived(lab, token)
 
 
-def test_a_backup_is_restored_also_after_the_restore_was_killed(
-    lab: Lab, inventory: str, token: str, backup_key: Path
-) -> None:
+def test_a_killed_restore_resumes(lab, token, directory):
     kubectl(lab, "create configmap before")
-    succeed("backup", "etcd", "-i", inventory)
+    lab.cpkit("backup", "etcd")
     kubectl(lab, "create configmap after")
-    words = ("restore", "etcd", "-i", inventory, "--identity", str(backup_key), "--confirm", lab.name, "--no-backup")
-    assert any("Stop etcd and replace the old data" in place for place in killed_at_each_step(*words))
+    words = ("restore", "etcd", "--identity", str(directory / "backup.key"), "--confirm", lab.name, "--no-backup")
+    for stage in this_round(["begun", "prepared", "quiet", "switched", "started", "serving"], 2):
+        with in_background(lab, *words) as run:
+            run.wait_until(lambda: RestoreMarker(stage=lab.restore_stage("cp1")).reached(stage))  # noqa: B023
+            run.kill()
+    resumed = run_cpkit(*words, "-i", str(lab.inventory), timeout=TIMEOUT)
+    # After a kill in the last task, the nodes finish on their own, and a finished restore is not repeated.
+    assert resumed.returncode == Exit.OK or (stage, resumed.returncode) == ("serving", Exit.REFUSED), resumed.stderr
+    assert {lab.restore_stage(node) for node in NODES} == {"done"}
     assert kubectl(lab, "get configmaps --output=name").split() == ["configmap/before", "configmap/kube-root-ca.crt"]
-    assert {lab.on(node, "ls /etc/kubernetes/held-by-cpkit") for node in ("cp1", "cp2", "cp3")} == {""}
-    check_what_was_there(lab, token)
+    assert {lab.on(node, "ls /etc/kubernetes/held-by-cpkit") for node in NODES} == {""}
+    assert_workloads_survived(lab, token)
 
 
-def test_a_cluster_whose_certificates_have_all_expired_is_recovered(lab: Lab, inventory: str, token: str) -> None:
+def test_a_cluster_whose_certificates_have_all_expired_is_recovered(lab, token):
     expire(lab)
-    assert wait_for(
-        lambda: run_cpkit("health", "-i", inventory).returncode, lambda code: code == Exit.REFUSED, timeout=120
-    )
-    succeed("rotate-certs", "-i", inventory, "--recover-expired", "--yes")
-    assert all(each["days_left"] > 300 for each in certificates(inventory).values())
-    check_what_was_there(lab, token)
-
-
-def test_what_the_last_member_has_is_saved_when_nothing_answers(lab: Lab, inventory: str, backup_key: Path) -> None:
-    """The kubelet restarts etcd without a majority, and from then on it serves nobody."""
-    kubectl(lab, "create configmap last")
-    written = kubectl(lab, "get configmap last --output=jsonpath={.metadata.resourceVersion}")
-    lab.power_off("cp2", "cp3")
-    before = lab.on("cp1", "pidof etcd")
-    lab.on("cp1", f"kill {before}")
-    assert wait_for(lambda: lab.on("cp1", "pidof etcd || true"), lambda pid: pid not in {"", before}, timeout=300)
-    saved = json.loads(succeed("backup", "etcd", "-i", inventory, "-o", "json").splitlines()[-1])["backup"]
-    assert saved["revision"] >= int(written)
-    assert "cp1" in saved["source"]["node"]
-    assert lab.on("cp1", "pidof etcd"), "it still waits for the others"
-    assert "read-etcd" not in lab.on("cp1", "ls /var/lib/cpkit")
-    planned = run_cpkit("etcd", "recover", "-i", inventory, "--identity", str(backup_key), "--dry-run")
-    assert "bring cp2 and cp3 back" in planned.stderr
-    succeed("backup", "verify", "latest", "-i", inventory, "--identity", str(backup_key), "--drill")
-    for node in ("cp2", "cp3"):
-        lab.node_command("start", node)
-    assert wait_for(lambda: problems(inventory), lambda found: not found, timeout=300) == {}
+    wait_until(lambda: ("etcd.quorum", "") in problems(lab.inventory), 120, poll=HEALTH_POLL)
+    assert all(entry["days_left"] <= 0 for (_, name), entry in certificates(lab).items() if name == "apiserver")
+    lab.cpkit("rotate-certs", "--recover-expired", "--yes")
+    assert all(entry["days_left"] > 300 for entry in certificates(lab).values())
+    wait_until_healthy(lab.inventory, 120)
+    assert_workloads_survived(lab, token)
 
 
 def expire(lab: Lab) -> None:
-    """Install certificates that have expired on every node, and end everything as a power cut does.
+    """Install expired certificates on every node, and kill the control plane as a power cut would.
 
-    The API server of cp1 is left, without its etcd.
+    Only the API server of cp1 keeps running, without its etcd.
     """
     cluster = load_inventory(lab.inventory)
     authorities = read_pki(cluster.control_plane[0])

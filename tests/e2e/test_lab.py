@@ -1,7 +1,7 @@
 """Create a lab of real containers, use it over SSH, break and repair it in every way, and delete it."""
 
-import json
 import secrets
+import signal
 import socket
 import subprocess
 import sys
@@ -14,9 +14,10 @@ import pytest
 from cpkit.lab.containers import LAB_LABEL
 from cpkit.lab.engine import find_engine
 from cpkit.lab.layout import inventory_dir, known_layout, lab_dir
-from tests.e2e.lab import Lab, run_cpkit
+from tests.e2e.cluster import wait_until
+from tests.e2e.lab import Lab, cpkit_json, run_cpkit
 
-pytestmark = pytest.mark.long(minutes=3)
+pytestmark = pytest.mark.long(minutes=2)
 
 
 def cpkit_lab(*words: str) -> str:
@@ -36,12 +37,14 @@ class UserLab(Lab):
         return cpkit_lab("ssh", self.node(node), "--", line).strip()
 
     def pings(self, node: str, address: str) -> bool:
-        return "0 received" not in self.ssh(node, f"ping -c 1 -W 1 {address} || true")
+        return self.ssh(node, f"ping -c 1 -W 1 {address} >/dev/null && echo yes || true") == "yes"
+
+    def machines(self) -> dict[str, dict[str, Any]]:
+        (mine,) = [lab for lab in cpkit_json("lab", "list") if lab["lab"] == self.name]
+        return {node["name"]: node for node in mine["nodes"]}
 
     def states(self) -> dict[str, str]:
-        labs: list[dict[str, Any]] = json.loads(cpkit_lab("list", "-o", "json"))
-        (mine,) = [lab for lab in labs if lab["lab"] == self.name]
-        return {node["name"]: node["state"] for node in mine["nodes"]}
+        return {name: machine["state"] for name, machine in self.machines().items()}
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +54,7 @@ def lab() -> Iterator[UserLab]:
         cpkit_lab("up", name, "--nodes", "1", "--balancers", "2", "--workers", "0")
         yield UserLab(name)
     finally:
-        cpkit_lab("down", name)
+        run_cpkit("lab", "down", name)
 
 
 def test_a_node_accepts_ssh_and_sudo(lab: UserLab) -> None:
@@ -96,7 +99,7 @@ def test_plain_ansible_reaches_every_node(lab: UserLab) -> None:
 
 def test_a_second_up_changes_nothing(lab: UserLab) -> None:
     boot = lab.ssh("cp1", "stat -c %Z /proc/1")
-    assert "was already up" in cpkit_lab("up", lab.name)
+    assert cpkit_json("lab", "up", lab.name)["changed"] == []
     assert lab.ssh("cp1", "stat -c %Z /proc/1") == boot
 
 
@@ -133,10 +136,10 @@ def test_a_partition_blocks_both_directions_until_it_is_healed(lab: UserLab) -> 
     assert not lab.pings("cp1", lab.address("lb1"))
     assert not lab.pings("lb1", lab.address("cp1"))
     assert lab.pings("cp1", lab.address("lb2"))
-    assert "Healed: cp1." in cpkit_lab("heal", lab.name)
+    assert cpkit_json("lab", "heal", lab.name)["healed"] == ["cp1"]
     assert lab.pings("cp1", lab.address("lb1"))
     assert lab.ssh("cp1", "sudo nft list tables") == ""
-    assert "Nothing was cut off." in cpkit_lab("heal", lab.name)
+    assert cpkit_json("lab", "heal", lab.name)["healed"] == []
 
 
 def test_a_one_way_partition_blocks_only_what_a_node_sends(lab: UserLab) -> None:
@@ -162,49 +165,27 @@ def test_a_missing_machine_is_recreated_with_the_same_host_key(lab: UserLab) -> 
 
 
 def test_a_lab_can_grow(lab: UserLab) -> None:
-    said = cpkit_lab("up", lab.name, "--nodes", "3", "--spare", "1", "-o", "json")
-    assert sorted(json.loads(said.splitlines()[-1])["changed"]) == ["cp2", "cp3", "sp1"]
+    assert sorted(cpkit_json("lab", "up", lab.name, "--nodes", "3", "--spare", "1")["changed"]) == ["cp2", "cp3", "sp1"]
     assert lab.ssh("cp3", "hostname") == "cp3"
     assert lab.ssh("sp1", "hostname") == "sp1"
     assert "cp3: {ansible_host" in (inventory_dir(lab.name) / "hosts.yml").read_text()
 
 
-def test_a_killed_up_is_resumed_by_the_next(lab: UserLab) -> None:
-    name = f"{lab.name}k"
-    command = [sys.executable, "-m", "cpkit", "lab", "up", name, "--nodes", "3", "--balancers", "0", "--workers", "0"]
-    try:
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-            # Kill it as soon as the first machine is being created, so that some exist and some do not.
-            assert process.stderr is not None
-            assert any("creating" in line for line in process.stderr)
-            process.kill()
-        cpkit_lab("up", name)
-        assert [cpkit_lab("ssh", f"{name}/{node}", "hostname").strip() for node in ("cp1", "cp2", "cp3")] == [
-            "cp1",
-            "cp2",
-            "cp3",
-        ]
-        endpoint = known_layout(name).vip
-        assert UserLab(name).pings("cp2", endpoint), "without load balancers cp1 has the endpoint's address"
-    finally:
-        cpkit_lab("down", name)
-
-
 def test_a_machine_that_takes_too_much_memory_is_stopped_at_its_limit(lab: UserLab) -> None:
     greedy = "held = []\nwhile True: held.append(bytes([1]) * (64 << 20))"
     assert lab.ssh("lb2", f"python3 -c '{greedy}' || echo $?") == "137"
-    assert "out of memory: 1 process ended" in cpkit_lab("list")
+    assert lab.machines()["lb2"]["out_of_memory"] == 1
     assert lab.ssh("lb2", "hostname") == "lb2"
 
 
-def test_nothing_is_left_of_a_deleted_lab() -> None:
-    name = f"e{secrets.token_hex(3)}"
-    cpkit_lab("up", name, "--nodes", "1", "--balancers", "0", "--workers", "0")
+def test_nothing_is_left_of_a_deleted_lab(lab: UserLab) -> None:
+    name = lab.name
     network, engine = known_layout(name).network, find_engine()
-    (machine,) = engine.client.container.list(filters=[("label", f"{LAB_LABEL}={name}")])
-    (volume,) = [mount.name for mount in machine.mounts if mount.type == "volume"]
+    machines = engine.client.container.list(filters=[("label", f"{LAB_LABEL}={name}")])
+    volumes = [mount.name for machine in machines for mount in machine.mounts if mount.type == "volume"]
+    assert volumes
     cpkit_lab("down", name)
-    assert not engine.client.volume.exists(volume)
+    assert not any(map(engine.client.volume.exists, volumes))
     assert not engine.client.container.list(all=True, filters=[("label", f"{LAB_LABEL}={name}")])
     assert not engine.client.network.exists(f"cpkit-{name}")
     assert not lab_dir(name).exists()
@@ -212,4 +193,19 @@ def test_nothing_is_left_of_a_deleted_lab() -> None:
     assert str(network) not in routes
     again = run_cpkit("lab", "down", name)
     assert again.returncode == 2
-    assert f"there is no lab '{name}'" in again.stderr
+    assert name in again.stderr
+
+
+def test_a_killed_up_is_resumed_by_the_next() -> None:
+    lab, engine = UserLab(f"e{secrets.token_hex(3)}"), find_engine().client
+    sizes = ["--nodes", "3", "--balancers", "0", "--workers", "0"]
+    try:
+        with subprocess.Popen([sys.executable, "-m", "cpkit", "lab", "up", lab.name, *sizes]) as process:
+            wait_until(lambda: engine.container.list(all=True, filters=[("label", f"{LAB_LABEL}={lab.name}")]), 120)
+            process.kill()
+        assert process.returncode == -signal.SIGKILL
+        cpkit_lab("up", lab.name)
+        assert [lab.ssh(node, "hostname") for node in ("cp1", "cp2", "cp3")] == ["cp1", "cp2", "cp3"]
+        assert lab.pings("cp2", known_layout(lab.name).vip), "without load balancers, cp1 has the endpoint's address"
+    finally:
+        cpkit_lab("down", lab.name)

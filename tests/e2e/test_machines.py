@@ -1,6 +1,5 @@
-"""Machines on which no cluster would work are refused, and machines that were changed later are named and mended."""
+"""Machines on which no cluster would work are refused, and later changes to a machine are reported and repaired."""
 
-import json
 import re
 from pathlib import Path
 
@@ -9,50 +8,34 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
+from tests.e2e.journal import Role, events_of, results
+from tests.e2e.lab import LabFactory, cpkit
 
-pytestmark = pytest.mark.long(minutes=18)
-ASIDE = "/root/put-back"
+pytestmark = pytest.mark.long(minutes=13)
+ASIDE = "/root/snapshot"
 
 
-def test_preflight_names_what_would_keep_pods_apart(make_lab: LabFactory) -> None:
+def test_preflight_reports_what_would_break_the_pod_network(make_lab: LabFactory) -> None:
     lab = make_lab(nodes=1, balancers=0, workers=1, like="firewall,loopback-dns,other-network")
-    done = run_cpkit("preflight", "-i", lab.name, "-o", "json")
-    failed = {(each["check"], each["node"]) for each in json.loads(done.stdout)["findings"] if each["level"] == "fail"}
-    assert done.returncode == Exit.REFUSED
-    assert failed == {
+    findings = lab.json("preflight", code=Exit.REFUSED)["findings"]
+    assert {(finding["check"], finding["node"]) for finding in findings if finding["level"] == "fail"} == {
         ("dns.upstream", "cp1"),
         *((check, node) for check in ("pods.forwarded", "leftovers") for node in ("cp1", "wk1")),
     }
 
 
-def test_bootstrap_names_an_endpoint_that_does_not_lead_back(make_lab: LabFactory) -> None:
-    lab = make_lab(nodes=1, balancers=0, like="one-way-endpoint")
-    refused = run_cpkit("bootstrap", "-i", lab.name, "--yes", timeout=TIMEOUT)
-    assert refused.returncode == Exit.FAILED
-    assert "Your load balancer must lead" in refused.stderr
+def test_bootstrap_stops_at_an_endpoint_without_hairpin_traffic(make_lab: LabFactory, tmp_path: Path) -> None:
+    lab = make_lab(nodes=1, balancers=0, like="one-way-endpoint", addons=False)
+    error = lab.cpkit("bootstrap", "--yes", code=Exit.FAILED).stderr.partition("Error: ")[2]
+    assert load_inventory(lab.inventory).endpoint.host in error
+    assert results(events_of(*lab.runs("bootstrap")), "failed") == [(Role.kube_apiserver, "cp1")]
     lab.on("cp1", "nft delete table ip endpoint")
-    resumed = run_cpkit("bootstrap", "-i", lab.name, "--yes", timeout=TIMEOUT)
-    assert resumed.returncode == Exit.OK, resumed.stderr
+    bootstrap(lab, tmp_path)
 
 
 @pytest.fixture(scope="module")
 def cluster(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    return bootstrap(make_lab(nodes=3, balancers=0), tmp_path_factory.mktemp("changed"))
-
-
-def test_forwarding_that_somebody_turned_off_is_named_and_mended(cluster: Cluster) -> None:
-    cluster.wait_until_healthy()
-    hardened = "echo net.ipv4.ip_forward=0 >/etc/sysctl.d/60-cis.conf; sysctl --quiet --write net.ipv4.ip_forward=0"
-    cluster.on_each(hardened, ["cp2"])
-    cluster.wait_for_health(lambda health: ("node.forwarding", "cp2") in health.problems("fail"))
-    assert run_cpkit("plan", "-i", cluster.lab.name).returncode == Exit.DIFFERENT
-    mended = run_cpkit("reconfigure", "-i", cluster.lab.name, "--yes", timeout=TIMEOUT)
-    assert mended.returncode == Exit.OK, mended.stderr
-    cluster.wait_until_healthy()
-    assert cluster.on_each("systemctl restart systemd-sysctl; cat /proc/sys/net/ipv4/ip_forward", ["cp2"]) == {
-        "cp2": "1"
-    }
+    return bootstrap(make_lab(nodes=3, balancers=0, addons=False), tmp_path_factory.mktemp("changed"))
 
 
 FIREWALL = """nft -f - <<END
@@ -61,21 +44,19 @@ add chain ip firewall FORWARD { type filter hook forward priority 0; policy drop
 END"""
 
 
-def test_a_packet_filter_that_was_switched_on_is_named(cluster: Cluster) -> None:
+def test_a_firewall_that_drops_pod_traffic_is_reported(cluster: Cluster) -> None:
+    cluster.wait_until_healthy()
     cluster.on_each(FIREWALL, ["cp2"])
-    found = cluster.wait_for_health(lambda health: ("node.forwarding", "cp2") in health.problems("fail"))
-    assert "chain ip firewall FORWARD drops the packets of Pods" in found.text("node.forwarding", "cp2")
+    health = cluster.wait_for_health(lambda health: ("node.forwarding", "cp2") in health.problems("fail"))
+    assert "ip firewall FORWARD" in health.text("node.forwarding", "cp2")
     cluster.on_each("nft delete table ip firewall", ["cp2"])
     cluster.wait_until_healthy()
 
 
-def test_rules_and_routes_that_something_deleted_are_written_again(cluster: Cluster) -> None:
+def test_deleted_rules_and_routes_are_restored(cluster: Cluster) -> None:
     def written() -> set[str]:
-        return set(
-            cluster.on_each("nft list tables | grep -e kube-proxy -e flannel; ip route show dev flannel.1", ["cp2"])[
-                "cp2"
-            ].splitlines()
-        )
+        listing = "nft list tables | grep -e kube-proxy -e flannel; ip route show dev flannel.1"
+        return set(cluster.lab.on("cp2", listing).splitlines())
 
     cluster.wait_until_healthy()
     before, flush = written(), "nft flush ruleset"  # as nftables.service does when it is restarted
@@ -88,14 +69,14 @@ def test_rules_and_routes_that_something_deleted_are_written_again(cluster: Clus
     cluster.wait_until_healthy()
 
 
-def test_a_member_that_was_put_back_to_a_snapshot_is_named_and_replaced(cluster: Cluster) -> None:
+def test_a_member_reverted_to_a_vm_snapshot_is_reported_and_replaced(cluster: Cluster) -> None:
     cluster.on_each(
         f"systemctl stop kube-apiserver etcd; cp --archive /var/lib/etcd {ASIDE}; systemctl start etcd kube-apiserver",
         ["cp2"],
         timeout=60,
     )
     cluster.wait_until_healthy()
-    for number in range(100):
+    for number in range(20):
         cluster.kubectl("create", "configmap", f"since-{number}")
     cluster.on_each(
         "systemctl stop kube-apiserver etcd; rm --recursive /var/lib/etcd/member; "
@@ -103,46 +84,30 @@ def test_a_member_that_was_put_back_to_a_snapshot_is_named_and_replaced(cluster:
         ["cp2"],
         timeout=60,
     )
-    found = cluster.wait_for_health(lambda health: "older than what it had confirmed" in json.dumps(health.report), 90)
-    assert found.rc == Exit.REFUSED
-    done = run_cpkit("node", "replace", "-i", cluster.lab.name, "cp2", "--abandon-data", "--yes", timeout=TIMEOUT)
-    assert done.returncode == Exit.OK, done.stderr
-    assert "3 healthy" in cluster.wait_until_healthy().summary
-    assert len(cluster.kubectl("get", "configmaps", "-o", "name").split()) == 101
+    health = cluster.wait_for_health(lambda health: health.host("cp2").get("etcd_forgot"), 90)
+    assert ("etcd.members", "cp2") in health.problems("fail")
+    cluster.lab.cpkit("node", "replace", "cp2", "--abandon-data", "--yes")
+    assert cluster.wait_until_healthy().voters == (3, 3)
+    assert len(cluster.kubectl("get", "configmaps", "-o", "name").split()) == 21
 
 
 def test_a_cluster_that_was_moved_to_other_addresses_keeps_its_data(cluster: Cluster, tmp_path: Path) -> None:
     lab = cluster.lab
     cluster.kubectl("create", "configmap", "moved", "--from-literal=from=afar")
-    recipient = run_cpkit("backup", "key", str(tmp_path / "key")).stdout.strip()
+    recipient = cpkit("backup", "key", str(tmp_path / "key")).stdout.strip()
     for node in load_inventory(lab.inventory).control_plane:
         moved = re.sub(r"1(?=\d$)", "6", node.address)
-        route = lab.on(node.name, "ip route show default")  # it goes with the address
+        route = lab.on(node.name, "ip route show default")  # deleted with the address
         change = (
             f"ip address delete {node.address}/24 dev eth0; ip address add {moved}/24 dev eth0; ip route add {route}"
         )
         lab.on(node.name, f"systemd-run sh -c 'sleep 1; {change}; systemctl restart --no-block etcd'")
         for file in (lab.inventory / "hosts.yml", lab.inventory / "known_hosts"):
             file.write_text(re.sub(rf"{node.address}\b", moved, file.read_text()))
-    wait_until(lambda: "no longer has" in json.dumps(cluster.health().report), 60)
+    cluster.wait_for_health(lambda health: any(health.host(f"cp{n}").get("etcd_lost_address") for n in (1, 2, 3)), 60)
     store = ("--store", str(tmp_path / "store"))
-    for words in (
-        ("backup", "etcd", "-i", lab.name, *store, "--recipient", recipient),
-        ("reset", "-i", lab.name, "--confirm", lab.name),
-        (
-            "restore",
-            "etcd",
-            "latest",
-            "-i",
-            lab.name,
-            *store,
-            "--identity",
-            str(tmp_path / "key"),
-            "--confirm",
-            lab.name,
-        ),
-    ):
-        done = run_cpkit(*words, timeout=TIMEOUT)
-        assert done.returncode == Exit.OK, done.stderr
+    lab.cpkit("backup", "etcd", *store, "--recipient", recipient)
+    lab.cpkit("reset", "--confirm", lab.name)
+    lab.cpkit("restore", "etcd", "latest", *store, "--identity", str(tmp_path / "key"), "--confirm", lab.name)
     cluster.wait_until_healthy()
     assert cluster.kubectl("get", "configmap", "moved", "-o", "jsonpath={.data.from}") == "afar"

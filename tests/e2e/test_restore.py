@@ -1,366 +1,202 @@
-"""Restore a backup, resume an interrupted restore, and roll one back before etcd starts with the new data."""
+"""Roll back an interrupted restore, then resume one through kills and a power cut. The tests run in order."""
 
-import fcntl
 import json
-import os
 import shlex
-import signal
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cpkit.errors import Exit
-from cpkit.inventory.load import load_inventory
-from cpkit.snapshot.collect import RestoreFacts, read_restore_facts
+from tests.e2e.background import in_background
 from tests.e2e.cluster import Cluster, bootstrap, wait_until
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
+from tests.e2e.lab import configure_backups, cpkit, run_cpkit
 from tests.e2e.many_objects import copy_object
+from tests.e2e.rotation import this_round
 
-pytestmark = pytest.mark.long(minutes=22)
+pytestmark = pytest.mark.long(minutes=12)
 
 OBJECTS = 20_000
-NAMESPACE = "restored"  # the namespace that is backed up, deleted and restored
-LATER = "written-since"  # prefix of namespaces that are created after the backup
+NAMESPACE = "restored"  # backed up, deleted and restored
+SECRET = "never-to-be-seen-42"
 LOCK = "/var/lib/cpkit/restore.lock"
-PREPARE = "Create the new data beside the old"
-STOP = "Stop the controllers and the API servers and keep all services from starting"
-SWITCH = "Stop etcd and replace the old data by the new"
-START = "Start etcd with the new data, which cannot be rolled back"
-SERVE = "Start the API servers"
-FINISH = "Start the controllers and remove the snapshot"
+SLOW_NODE = "cp2"
+STAGES = ["begun", "prepared", "quiet", "switched", "started", "serving", "done"]  # those that end a task
 
 
 @dataclass(frozen=True)
-class SavedCluster:
-    """A cluster, its backup, and the objects in it at that time."""
+class Saved:
+    """A cluster, its backup, and the objects that it had then."""
 
     cluster: Cluster
-    store: Path
     key: Path
     backup: str
-    objects: dict[str, tuple[str, str]]  # kind/namespace/name -> UID, resourceVersion
-    version: str  # a resourceVersion at that time
+    objects: dict[str, tuple[str, str]]
+    resource_version: str
 
-    def words(self, *more: str) -> list[str]:
-        """Return the arguments of a restore, which may repeat a finished one."""
-        return self.base_words("--again", *more)
+    @property
+    def restore(self):
+        return ("restore", "etcd", self.backup, "--identity", str(self.key), "--confirm", self.cluster.lab.name)
 
-    def base_words(self, *more: str) -> list[str]:
-        given = ["--store", str(self.store), "--identity", str(self.key), "--confirm", self.cluster.lab.name]
-        return ["restore", "etcd", self.backup, "-i", self.cluster.lab.name, *given, *more]
+    @property
+    def abort(self):
+        return ("restore", "etcd", "--abort", "--confirm", self.cluster.lab.name)
 
-    def restore(self, *more: str) -> subprocess.CompletedProcess[str]:
-        return run_cpkit(*self.words(*more), timeout=TIMEOUT)
+    def stages(self):
+        return {self.cluster.lab.restore_stage(node) for node in self.cluster.control_plane}
 
-    def node_facts(self) -> dict[str, RestoreFacts]:
-        return read_restore_facts(load_inventory(self.cluster.lab.inventory), ())
-
-    def stages(self) -> set[str]:
-        return {facts.marker.stage if facts.marker else "" for facts in self.node_facts().values()}
-
-    def abort(self) -> subprocess.CompletedProcess[str]:
-        name = self.cluster.lab.name
-        return run_cpkit("restore", "etcd", "-i", name, "--abort", "--confirm", name, timeout=TIMEOUT)
+    def namespaces(self):
+        return set(self.cluster.kubectl("get", "namespaces", "-o", "jsonpath={..metadata.name}").split())
 
     @contextmanager
-    def hold_at(self, node: str, stage: str, *, kill_task: bool) -> Iterator[None]:
-        """Hold a node at a stage of the restore: its next task waits, and is killed at the end if `kill_task`."""
-        wait = f'until grep -q \'"stage": "{stage}"\' /var/lib/cpkit/restore.json; do sleep 0.02; done'
-        script = f"{wait}; exec flock {LOCK} sleep infinity"
-        self.cluster.on_each(f"systemd-run --quiet --collect --unit=hold-restore sh -c {shlex.quote(script)}", [node])
+    def held_before(self, stage, *, kill_task=True):
+        """Start or resume a restore, and yield it when all nodes but the slow one have reached a stage.
+
+        Afterwards the slow node's task is killed, or continues on its own as it does when the connection is lost.
+        """
+        lab, previous = self.cluster.lab, STAGES[STAGES.index(stage) - 1]
+        wait = f'until grep -q \'"stage": "{previous}"\' /var/lib/cpkit/restore.json; do sleep 0.02; done'
+        hold = shlex.quote(f"{wait}; exec flock {LOCK} sleep infinity")
+        self.cluster.on_each(f"systemd-run --quiet --collect --unit=hold-restore sh -c {hold}", [SLOW_NODE])
         try:
-            yield
+            with in_background(lab, *self.restore) as run:
+                run.wait_until(lambda: lab.restore_stage("cp1") == lab.restore_stage("cp3") == stage)
+                yield run
         finally:
-            kill = (
-                f"find /proc/[0-9]*/fd -lname {LOCK} | cut -d/ -f3 | sort -rnu | xargs -r kill -9"
-                if kill_task
-                else "true"
-            )
-            self.cluster.on_each(f"{kill}; systemctl stop hold-restore; true", [node])
-
-    def running_units(self) -> dict[str, set[str]]:
-        """Return the running units of the control plane, by node."""
-        units = "etcd kube-apiserver kube-controller-manager kube-scheduler"
-        line = f"for unit in {units}; do systemctl is-active --quiet $unit && echo $unit; done; true"
-        return {name: set(output.split()) for name, output in self.cluster.on_each(line).items()}
-
-    def namespaces(self) -> set[str]:
-        return set(self.cluster.kubectl("get", "namespaces", "-o", "name").split())
-
-    def delete_namespace(self) -> None:
-        """Create a namespace and delete the one that was backed up."""
-        self.cluster.kubectl("create", "namespace", f"{LATER}-{time.time_ns()}")
-        if f"namespace/{NAMESPACE}" in self.namespaces():
-            self.cluster.kubectl("delete", "namespace", NAMESPACE, "--wait=false")
-
-    def check_restored(self) -> None:
-        """Check that the objects of the backup are back with their UIDs, and that later ones are gone."""
-        assert objects(self.cluster) == self.objects
-        assert not [name for name in self.namespaces() if LATER in name]
-        assert self.cluster.wait_until_healthy().rc == 0
+            kill = f"find /proc/[0-9]*/fd -lname {LOCK} | cut -d/ -f3 | sort -rnu | xargs -r kill -9; "
+            self.cluster.on_each(f"{kill if kill_task else ''}systemctl stop hold-restore; true", [SLOW_NODE])
 
 
-def objects(cluster: Cluster) -> dict[str, tuple[str, str]]:
-    """Return UID and resourceVersion of every object in the namespace."""
-    found = {}
+def objects(cluster):
+    """Return the UID and resourceVersion of every object in the namespace."""
+    versions = {}
     for kind in ("configmaps", "secrets", "serviceaccounts"):
         listed = json.loads(cluster.kubectl("get", "--raw", f"/api/v1/namespaces/{NAMESPACE}/{kind}"))
-        for each in (one["metadata"] for one in listed["items"]):
-            found[f"{kind}/{each['name']}"] = each["uid"], each["resourceVersion"]
-    return found
+        for metadata in (item["metadata"] for item in listed["items"]):
+            versions[f"{kind}/{metadata['name']}"] = metadata["uid"], metadata["resourceVersion"]
+    return versions
 
 
-def fill(cluster: Cluster) -> None:
-    """Create a namespace with many ConfigMaps and a Secret."""
+@pytest.fixture(scope="module")
+def saved(make_lab, tmp_path_factory):
+    lab, directory = make_lab(nodes=3, balancers=1, addons=False), tmp_path_factory.mktemp("restore")
+    key = configure_backups(lab, directory)
+    cluster = bootstrap(lab, directory)
     first, *others = (f"c{number:05}" for number in range(OBJECTS))
     cluster.kubectl("create", "namespace", NAMESPACE)
     cluster.kubectl("create", "configmap", first, "-n", NAMESPACE, f"--from-literal=n={first}")
     copy_object(cluster, "configmaps", NAMESPACE, first, others)
-    cluster.kubectl("create", "secret", "generic", "hidden", "-n", NAMESPACE, "--from-literal=word=never-to-be-seen-42")
+    cluster.kubectl("create", "secret", "generic", "hidden", "-n", NAMESPACE, f"--from-literal=word={SECRET}")
     wait_until(lambda: len(objects(cluster)) >= OBJECTS + 3, 60)
-
-
-@pytest.fixture(scope="module")
-def saved(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> SavedCluster:
-    folder = tmp_path_factory.mktemp("restore")
-    cluster = bootstrap(make_lab(nodes=3, balancers=1), folder)
-    cluster.wait_until_healthy()
-    fill(cluster)
-    key, store = folder / "key", folder / "store"
-    recipient = run_cpkit("backup", "key", str(key)).stdout.strip()
-    store.mkdir()
-    done = run_cpkit("backup", "etcd", "-i", cluster.lab.name, "--store", str(store), "--recipient", recipient)
-    assert done.returncode == 0, done.stderr
+    backup = lab.json("backup", "etcd")["backup"]["name"]
     listed = json.loads(cluster.kubectl("get", "--raw", f"/api/v1/namespaces/{NAMESPACE}/configmaps?limit=1"))
-    backup = next(path.stem for path in store.glob("*.json"))
-    version = listed["metadata"]["resourceVersion"]
-    assert int(version) > 0
-    return SavedCluster(cluster, store, key, backup, objects(cluster), version)
+    return Saved(cluster, key, backup, objects(cluster), listed["metadata"]["resourceVersion"])
 
 
-@pytest.fixture(autouse=True)
-def finish_restore(saved: SavedCluster) -> None:
-    """Finish or abort a restore that an earlier test has left incomplete."""
-    if saved.stages() - {"", "done"}:
-        assert saved.restore().returncode == 0 or saved.abort().returncode == 0
+def test_a_dry_run_and_refused_restores_change_nothing(saved, tmp_path):
+    cluster, lab = saved.cluster, saved.cluster.lab
+    starts, restore, other_key = cluster.unit_starts(), ("restore", "etcd", saved.backup), str(tmp_path / "other")
+    lab.cpkit(*saved.restore, "--dry-run")
+    lab.cpkit(*saved.abort, code=Exit.USAGE)
+    assert f"--confirm {lab.name}" in lab.cpkit(*restore, "--identity", str(saved.key), code=Exit.USAGE).stderr
+    assert "prod" in lab.cpkit(*restore, "--identity", str(saved.key), "--confirm", "prod", code=Exit.USAGE).stderr
+    cpkit("backup", "key", other_key)
+    lab.cpkit(*restore, "--identity", other_key, "--confirm", lab.name, code=Exit.REFUSED)
+
+    path = "/etc/kubernetes/encryption.yaml"
+    lab.on("cp2", f"cp -a {path} /root/kept && echo '# changed' >> {path}")
+    try:
+        assert path in lab.cpkit(*saved.restore, code=Exit.REFUSED).stderr
+    finally:
+        lab.on("cp2", f"mv /root/kept {path}")
+    assert cluster.unit_starts() == starts
+
+    lab.node_command("pause", "cp3")
+    try:
+        assert "cp3" in lab.cpkit(*saved.restore, code=Exit.UNKNOWN).stderr
+    finally:
+        lab.node_command("unpause", "cp3")
+    cluster.wait_until_healthy(120)
+    assert saved.stages() == {""}
+    assert cluster.unit_starts() | {"cp3": ""} == starts | {"cp3": ""}
 
 
-@dataclass
-class Run:
-    """A running `cpkit restore etcd`, in its own process group as in a terminal."""
-
-    saved: SavedCluster
-    process: subprocess.Popen[str]
-    before: set[Path]
-
-    def journal(self) -> list[dict[str, Any]]:
-        new = runs(self.saved) - self.before
-        path = next(iter(new)) / "run.jsonl" if new else None
-        if path is None or not path.exists():
-            return []
-        return [json.loads(line) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
-
-    def wait_for_task(self, name: str, on: set[str]) -> None:
-        """Wait until a task is done on these hosts."""
-
-        def reached() -> bool:
-            assert self.process.poll() is None, self.process.communicate()
-            events = self.journal()
-            return on <= {each["host"] for each in events if each["event"] == "host" and each["task"] == name}
-
-        wait_until(reached, TIMEOUT, lambda: f"it never reached: {name}")
-
-    def stop(self, by: signal.Signals) -> str:
-        """Stop it as a terminal or the kernel would, wait for all its processes, and return its output."""
-        assert self.process.poll() is None, self.process.communicate()
-        if by == signal.SIGKILL:
-            self.process.kill()
-        else:
-            os.killpg(self.process.pid, by)
-        output = self.process.communicate(timeout=TIMEOUT)[0]
-        assert self.process.returncode == (Exit.INTERRUPTED if by == signal.SIGINT else -by)
-        with (self.saved.cluster.lab.cluster_state / "lock").open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        return output
+def test_an_abort_returns_to_the_old_data(saved):
+    cluster, (stage,) = saved.cluster, this_round(["switched", "prepared"], 1)
+    cluster.kubectl("create", "namespace", "after-the-backup")
+    with saved.held_before(stage, kill_task=False) as run:
+        run.kill()
+    cluster.lab.cpkit(*saved.abort)
+    assert "after-the-backup" in saved.namespaces()
+    cluster.wait_until_healthy()
+    left = cluster.on_each("ls -d /var/lib/etcd.restore-* /var/lib/cpkit/restore.json 2>/dev/null; true")
+    assert set(left.values()) == {""}
 
 
-def runs(saved: SavedCluster) -> set[Path]:
-    return set(saved.cluster.lab.runs("restore"))
-
-
-def start_restore(saved: SavedCluster) -> Run:
-    before = runs(saved)
-    command = [sys.executable, "-m", "cpkit", *saved.words()]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, process_group=0)
-    return Run(saved, process, before)
-
-
-def test_a_deleted_namespace_is_restored_and_watches_have_to_list_again(saved: SavedCluster) -> None:
-    saved.delete_namespace()
+def test_ctrl_c_explains_how_to_go_on(saved):
+    (stage,) = this_round(["prepared", "quiet"], 1)
+    saved.cluster.kubectl("delete", "namespace", NAMESPACE, "--wait=false")
     wait_until(lambda: len(objects(saved.cluster)) < OBJECTS, 60)
-    starts = saved.cluster.unit_starts()
-    dry_run = saved.restore("--dry-run")
-    assert dry_run.returncode == 0, dry_run.stderr
-    assert "nothing was changed" in dry_run.stdout
-    assert (saved.cluster.unit_starts(), saved.stages()) == (starts, {""})
-    done = saved.restore()
-    assert done.returncode == 0, done.stderr
-    saved.check_restored()
-    assert saved.cluster.kubectl("get", "secret", "hidden", "-n", NAMESPACE, "-o", "jsonpath={.data.word}")
-    path = f"/api/v1/namespaces/{NAMESPACE}/configmaps?watch=true&resourceVersion={saved.version}&timeoutSeconds=5"
-    code, out, error = saved.cluster.try_kubectl("get", "--raw", path)
-    output = [json.loads(line) for line in out.splitlines()]
-    assert [(each["type"], each["object"].get("code")) for each in output] == [("ERROR", 410)], (code, out, error)
-    aside = saved.cluster.on_each("ls -d /var/lib/etcd.before-*/member && ls -A /var/lib/cpkit")
-    assert all("member" in output and "restore.lock" in output for output in aside.values())
-    traces = "ls /var/lib/cpkit/restore 2>/dev/null; find /etc/systemd/system -name cpkit-restore.conf; true"
-    assert set(saved.cluster.on_each(traces).values()) == {""}
+    with saved.held_before(stage) as run:
+        run.press_ctrl_c()
+        assert "--abort" in run.output
 
 
-def test_a_finished_restore_is_not_repeated(saved: SavedCluster) -> None:
-    """A script may run the same command again, which must not delete what was written since."""
-    name = f"{LATER}-{time.time_ns()}"
-    saved.cluster.kubectl("create", "namespace", name)
-    for words in (saved.base_words(), [word.replace(saved.backup, "latest") for word in saved.base_words()]):
-        again = run_cpkit(*words, timeout=TIMEOUT)
-        assert f"namespace/{name}" in saved.namespaces()
-        assert (again.returncode, "has finished" in again.stderr) == (Exit.REFUSED, True)
-    aborted = saved.abort()
-    assert (aborted.returncode, "no restore is in progress" in aborted.stderr) == (Exit.USAGE, True)
-    saved.cluster.kubectl("delete", "namespace", name, "--wait=false")
+def test_nothing_starts_with_the_old_data_after_a_power_cut(saved):
+    lab = saved.cluster.lab
+    with saved.held_before("switched") as run:
+        run.kill()
+    bootstrapped = run_cpkit("bootstrap", "-i", lab.name, "--yes")
+    assert bootstrapped.returncode != Exit.OK
+    assert "restore" in bootstrapped.stderr
+    lab.node_command("stop", SLOW_NODE)
+    assert SLOW_NODE in lab.cpkit(*saved.restore, code=Exit.UNKNOWN).stderr
+    lab.node_command("start", SLOW_NODE)
+    booted = "systemctl is-system-running --wait >/dev/null; systemctl show --property AssertResult --value etcd"
+    assert lab.on(SLOW_NODE, booted) == "no"
+    states = lab.on(SLOW_NODE, "systemctl is-active etcd kube-apiserver kube-controller-manager kube-scheduler; true")
+    assert "active" not in states.split()
+    assert saved.stages() == {"quiet", "switched"}
 
 
-def test_the_key_and_the_secrets_are_nowhere_on_the_operators_disk(saved: SavedCluster) -> None:
-    secret = next(line for line in saved.key.read_text().splitlines() if line.startswith("AGE-SECRET-KEY"))
-    for path in saved.cluster.lab.cluster_state.rglob("*"):
-        if path.is_file():
-            data = path.read_bytes()
-            assert secret.encode() not in data
-            assert b"never-to-be-seen-42" not in data
-
-
-def test_a_refused_restore_changes_nothing(saved: SavedCluster) -> None:
-    starts, stages = saved.cluster.unit_starts(), saved.stages()
-    name = saved.cluster.lab.name
-    base = ["restore", "etcd", saved.backup, "-i", name, "--store", str(saved.store), "--again"]
-    unconfirmed = run_cpkit(*base, "--identity", str(saved.key))
-    assert (unconfirmed.returncode, f"--confirm {name}" in unconfirmed.stderr) == (Exit.USAGE, True)
-    wrong = run_cpkit(*base, "--identity", str(saved.key), "--confirm", "prod")
-    assert (wrong.returncode, "--confirm is 'prod'" in wrong.stderr) == (Exit.USAGE, True)
-    other = saved.key.with_name("other")
-    if not other.exists():
-        run_cpkit("backup", "key", str(other))
-    wrong_key = run_cpkit(*base, "--identity", str(other), "--confirm", name)
-    assert (wrong_key.returncode, "does not decrypt" in wrong_key.stderr) == (Exit.REFUSED, True)
-    saved.cluster.lab.node_command("pause", "cp3")
-    try:
-        unreachable = saved.restore()
-        assert (unreachable.returncode, "cp3" in unreachable.stderr) == (Exit.UNKNOWN, True)
-    finally:
-        saved.cluster.lab.node_command("unpause", "cp3")
-    wait_until(lambda: not saved.node_facts()["cp3"].error, 60)
-    changed = "echo '# changed' >> /etc/kubernetes/encryption.yaml"
-    saved.cluster.on_each(f"cp -a /etc/kubernetes/encryption.yaml /root/kept && {changed}", ["cp2"])
-    try:
-        different = saved.restore()
-        assert (different.returncode, "cp2: /etc/kubernetes/encryption.yaml" in different.stderr) == (
-            Exit.REFUSED,
-            True,
-        )
-    finally:
-        saved.cluster.on_each("mv /root/kept /etc/kubernetes/encryption.yaml", ["cp2"])
-    assert saved.stages() == stages
-    assert {name: output for name, output in saved.cluster.unit_starts().items() if name != "cp3"} == {
-        name: output for name, output in starts.items() if name != "cp3"
-    }
+def test_once_etcd_has_the_new_data_the_restore_can_only_be_finished(saved):
+    lab, (stage,) = saved.cluster.lab, this_round(["started", "serving", "done"], 1)
+    with saved.held_before(stage) as run:
+        run.kill()
+    assert "/var/lib/etcd.before-" in lab.cpkit(*saved.abort, code=Exit.REFUSED).stderr
+    lab.cpkit(*saved.restore)
+    assert saved.stages() == {"done"}
+    assert objects(saved.cluster) == saved.objects
+    assert "after-the-backup" not in saved.namespaces()
     saved.cluster.wait_until_healthy()
 
 
-SLOW_NODE = "cp2"
+def test_watches_must_list_again_and_only_the_old_data_is_left(saved):
+    cluster = saved.cluster
+    watch = f"watch=true&resourceVersion={saved.resource_version}&timeoutSeconds=5"
+    _, output, error = cluster.try_kubectl("get", "--raw", f"/api/v1/namespaces/{NAMESPACE}/configmaps?{watch}")
+    events = map(json.loads, output.splitlines())
+    assert [(event["type"], event["object"].get("code")) for event in events] == [("ERROR", 410)], (output, error)
+    assert all(cluster.on_each("ls -d /var/lib/etcd.before-*/member").values())
+    traces = "ls /var/lib/cpkit/restore 2>/dev/null; find /etc/systemd/system -name cpkit-restore.conf; true"
+    assert set(cluster.on_each(traces).values()) == {""}
 
 
-@dataclass(frozen=True)
-class Interruption:
-    """A point at which a restore is interrupted: two nodes have done a task, the slow one is a stage behind."""
-
-    task: str
-    stage: str
-
-    def interrupt(self, saved: SavedCluster, *, by: signal.Signals = signal.SIGKILL, kill_task: bool = True) -> str:
-        """Start or resume a restore, interrupt it here, and return its output.
-
-        Without `kill_task` the slow node continues its task, as it does when a connection is lost.
-        """
-        with saved.hold_at(SLOW_NODE, self.stage, kill_task=kill_task):
-            run = start_restore(saved)
-            run.wait_for_task(self.task, on=set(saved.cluster.control_plane) - {SLOW_NODE})
-            return run.stop(by)
+def test_a_finished_restore_is_repeated_only_on_request(saved):
+    """A script may run the same command again, which must not delete what was written since."""
+    lab = saved.cluster.lab
+    saved.cluster.kubectl("create", "namespace", "after-the-restore")
+    for name in (saved.backup, "latest"):
+        words = [name if word == saved.backup else word for word in saved.restore]
+        assert "--again" in lab.cpkit(*words, code=Exit.REFUSED).stderr
+    lab.cpkit(*saved.abort, code=Exit.USAGE)
+    assert "after-the-restore" in saved.namespaces()
+    lab.cpkit(*saved.restore, "--again", "--dry-run")
 
 
-HALF_PREPARED = Interruption(PREPARE, "begun")
-HALF_STOPPED = Interruption(STOP, "prepared")
-HALF_SWITCHED = Interruption(SWITCH, "quiet")
-HALF_STARTED = Interruption(START, "switched")
-HALF_SERVING = Interruption(SERVE, "started")
-HALF_DONE = Interruption(FINISH, "serving")
-
-
-@pytest.mark.parametrize("interruption", [HALF_PREPARED, HALF_SWITCHED], ids=lambda interruption: interruption.stage)
-def test_a_rollback_returns_to_the_old_data(saved: SavedCluster, interruption: Interruption) -> None:
-    name = f"{LATER}-{time.time_ns()}"
-    saved.cluster.kubectl("create", "namespace", name)
-    interruption.interrupt(saved, kill_task=False)
-    aborted = saved.abort()
-    assert aborted.returncode == 0, aborted.stderr
-    assert f"namespace/{name}" in saved.namespaces()
-    assert saved.cluster.wait_until_healthy().rc == 0
-    left = saved.cluster.on_each("ls -d /var/lib/etcd.restore-* /var/lib/cpkit/restore.json 2>/dev/null; true")
-    assert set(left.values()) == {""}
-    saved.cluster.kubectl("delete", "namespace", name, "--wait=false")
-
-
-def test_the_same_command_resumes_a_restore_interrupted_at_any_stage(saved: SavedCluster) -> None:
-    saved.delete_namespace()
-    output = HALF_PREPARED.interrupt(saved, by=signal.SIGINT)
-    assert "Run the same command again" in output
-    assert "--abort" in output
-    HALF_STOPPED.interrupt(saved)
-    HALF_SWITCHED.interrupt(saved)
-    bootstrapped = run_cpkit("bootstrap", "-i", saved.cluster.lab.name, "--yes", timeout=TIMEOUT)
-    assert bootstrapped.returncode != 0
-    assert "restore" in bootstrapped.stderr
-    HALF_STARTED.interrupt(saved)
-    aborted = saved.abort()
-    assert aborted.returncode == Exit.REFUSED
-    assert "cannot be rolled back" in aborted.stderr
-    assert "/var/lib/etcd.before-" in aborted.stderr
-    HALF_SERVING.interrupt(saved)
-    HALF_DONE.interrupt(saved)
-    done = saved.restore()
-    assert done.returncode == 0, done.stderr
-    saved.check_restored()
-    assert saved.stages() == {"done"}
-
-
-def test_a_node_that_loses_power_during_a_restore_does_not_start_with_old_data(saved: SavedCluster) -> None:
-    HALF_SWITCHED.interrupt(saved)
-    saved.cluster.lab.node_command("stop", SLOW_NODE)
-    unreachable = saved.restore()
-    assert unreachable.returncode == Exit.UNKNOWN, unreachable.stderr
-    assert SLOW_NODE in unreachable.stderr
-    saved.cluster.lab.node_command("start", SLOW_NODE)
-    wait_until(lambda: not saved.node_facts()[SLOW_NODE].error, 60)
-    booted = "systemctl is-system-running --wait; systemctl show --property AssertResult --value etcd"
-    state, asserted = saved.cluster.on_each(booted, [SLOW_NODE])[SLOW_NODE].split()
-    assert (state in {"running", "degraded"}, asserted) == (True, "no")
-    assert saved.running_units()[SLOW_NODE] == set()
-    assert saved.stages() <= {"quiet", "switched"}
-    assert saved.restore().returncode == 0
-    saved.check_restored()
+def test_neither_the_key_nor_a_secret_is_in_the_run_directories(saved):
+    (key,) = (line for line in saved.key.read_text().splitlines() if line.startswith("AGE-SECRET-KEY"))
+    files = [path for path in saved.cluster.lab.cluster_state.rglob("*") if path.is_file()]
+    assert files
+    assert not [path for path in files for secret in (key, SECRET) if secret.encode() in path.read_bytes()]

@@ -1,61 +1,56 @@
-"""Upgrade through all supported minors with one command, under load."""
+"""Upgrade a single node: through all supported minor versions, and with a rollback-safe upgrade that is finalized."""
 
 import json
 from itertools import pairwise
-from typing import Any
 
 import pytest
 
 from cpkit.binaries.fetch import ensure
-from cpkit.versions import version_table
-from tests.e2e.cluster import Cluster, bootstrap, uids
-from tests.e2e.lab import TIMEOUT, LabFactory, run_cpkit
-from tests.e2e.load import load
-from tests.e2e.test_upgrade import all_at, versions
+from cpkit.errors import Exit
+from cpkit.versions import Version, version_table
+from tests.e2e.cluster import bootstrap, uids
+from tests.e2e.upgrades import FROM, OLD_ETCD, TO, UNATTENDED, assert_versions, emulated_minors
 
-pytestmark = pytest.mark.long(minutes=18)
+pytestmark = pytest.mark.long(minutes=12)
 
 MINORS = list(version_table().minors.values())
-EACH, PACE = 1, 0.045  # clients of each kind, and seconds between two requests of one: at most 66 a second
-MIN_RATE = 50.0  # requests a second
 
 
-@pytest.fixture(scope="module")
-def cluster(make_lab: LabFactory, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
+def test_one_command_upgrades_through_all_minors(make_lab, tmp_path):
     for minor in MINORS:
         ensure(minor.kubernetes, minor.etcd)
-    oldest = MINORS[0].kubernetes.series
-    return bootstrap(make_lab(nodes=3, balancers=2, version=oldest), tmp_path_factory.mktemp("kubeconfig"))
-
-
-def reports(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return the report of each upgrade, oldest first."""
-    return [json.loads((run / "report.json").read_text()) for run in cluster.lab.runs("upgrade")]
-
-
-def test_one_command_upgrades_over_all_minors_without_a_failed_request(cluster: Cluster) -> None:
-    before, target = uids(cluster), MINORS[-1]
-    with load(cluster.kubeconfig, EACH, PACE) as clients:
-        words = ("-i", cluster.lab.name, "--to", target.kubernetes.series, "--yes", "--no-backup")
-        done = run_cpkit("upgrade", "rolling", *words, timeout=TIMEOUT)
-    assert done.returncode == 0, done.stdout + done.stderr
-    upgrades = reports(cluster)
-    durations = [f"{each['seconds']:.0f} s to {each['target']['cluster_kubernetes_version']}" for each in upgrades]
-    print(clients, *durations)  # noqa: T201 - a measurement
-    assert [(str(a.kubernetes), str(b.kubernetes)) for a, b in pairwise(MINORS)] == [
-        (upgrade["versions"]["before"]["cp1"]["kube-apiserver"], upgrade["versions"]["after"]["cp1"]["kube-apiserver"])
-        for upgrade in upgrades
+    lab = make_lab(nodes=1, balancers=0, version=MINORS[0].kubernetes.series, addons=False)
+    cluster, newest = bootstrap(lab, tmp_path), MINORS[-1]
+    before = uids(cluster)
+    lab.cpkit("upgrade", "rolling", "--to", newest.kubernetes.series, *UNATTENDED)
+    reports = [json.loads((run / "report.json").read_text()) for run in lab.runs("upgrade")]
+    upgrades = [
+        tuple(report["versions"][when]["cp1"]["kube-apiserver"] for when in ("before", "after")) for report in reports
     ]
-    assert versions(cluster) == all_at(str(target.kubernetes), str(target.etcd))
-    assert not clients.errors, clients
-    assert not clients.lost_writes()
-    assert clients.rate > MIN_RATE, clients
-    assert not clients.too_slow()
-    assert all(upgrade["availability"]["failed"] == 0 for upgrade in upgrades)
-    assert all(upgrade["raft_terms_passed"] <= 1 for upgrade in upgrades), "one change of etcd's leader"
+    assert upgrades == list(pairwise(str(minor.kubernetes) for minor in MINORS))
+    assert_versions(cluster, newest.kubernetes, newest.etcd)
     assert before <= uids(cluster)
-    assert cluster.wait_until_healthy().rc == 0
-    left = run_cpkit("plan", "-i", cluster.lab.name, timeout=TIMEOUT)
-    assert left.returncode == 0, left.stdout + left.stderr
-    page = cluster.lab.runs("upgrade")[-1] / "report.html"
-    assert page.read_text().startswith("<!doctype html>")
+    cluster.wait_until_healthy()
+    lab.cpkit("plan")
+    assert (lab.runs("upgrade")[-1] / "report.html").read_text().startswith("<!doctype html>")
+
+
+def test_finalize_ends_the_emulation_and_rules_out_a_rollback(make_lab, tmp_path):
+    lab = make_lab(nodes=1, balancers=0, addons=False)
+    cluster = bootstrap(lab, tmp_path)
+    lab.cpkit("upgrade", "rolling", "--to", TO, "--rollback-safe", *UNATTENDED)
+    assert_versions(cluster, TO, OLD_ETCD, kubelets=FROM)
+    assert emulated_minors(cluster) == {FROM.series}
+
+    lab.cpkit("upgrade", "finalize", *UNATTENDED)
+    assert_versions(cluster, TO, OLD_ETCD)
+    assert emulated_minors(cluster) == {Version.parse(TO).series}
+    assert ("api.emulation", "") not in cluster.wait_until_healthy().problems("warn")
+
+    starts = cluster.unit_starts()
+    assert (
+        "--rollback-safe" in lab.cpkit("upgrade", "rollback", "--to", str(FROM), *UNATTENDED, code=Exit.REFUSED).stderr
+    )
+    assert lab.json("upgrade", "rolling", "--to", TO, *UNATTENDED)["turns"] == []
+    assert cluster.unit_starts() == starts
+    cluster.assert_bootstrap_changes_nothing()

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import secrets
 import subprocess
 import sys
@@ -15,8 +14,9 @@ from pathlib import Path
 import pytest
 
 import cpkit
+from tests.e2e.lab import parse_json
 
-pytestmark = pytest.mark.long(minutes=5)
+pytestmark = pytest.mark.long(minutes=4)
 
 CHECKOUT = Path(__file__).parents[2]
 
@@ -94,10 +94,10 @@ def test_the_installed_command_comes_from_the_wheel_alone(installed: Installed) 
     assert cpkit.__version__ in installed.cpkit("--version")
     where = Path(installed.python("import cpkit; print(cpkit.__file__)"))
     assert where.is_relative_to(installed.folder / "venv")
-    found = installed.python(
+    importable = installed.python(
         "import sys; print(any((__import__('pathlib').Path(p) / 'tests').is_dir() for p in sys.path))"
     )
-    assert found == "False", "the checkout cannot be imported"
+    assert importable == "False", "the checkout cannot be imported"
 
 
 @pytest.fixture(scope="module")
@@ -112,13 +112,10 @@ def lab(installed: Installed) -> Iterator[str]:
 
 def test_the_installed_command_bootstraps_a_single_node(installed: Installed, lab: str) -> None:
     kubeconfig = installed.folder / "kubeconfig"
-    output = installed.cpkit("bootstrap", "-i", lab, "--yes", "--kubeconfig", kubeconfig)
-    line = re.search(r"^Equivalent Ansible command: (.*)$", output, re.MULTILINE)
-    assert line
-    assert f"{installed.folder}/venv/lib" in line[1], "the playbooks are the wheel's"
-    assert str(CHECKOUT) not in line[1]
-    health = json.loads(installed.cpkit("health", "-i", lab, "-o", "json"))
-    assert health["verdict"] == "healthy"
-    assert health["etcd"]["summary"].startswith("1 voter, 1 healthy: tolerates no failure")
-    again = installed.cpkit("bootstrap", "-i", lab, "--yes", "--kubeconfig", kubeconfig)
-    assert "is healthy: 0 changes" in again
+    words = ("bootstrap", "-i", lab, "--yes", "--kubeconfig", kubeconfig, "-o", "json")
+    run_directory = Path(parse_json(installed.cpkit(*words))["directory"])
+    command = json.loads((run_directory / "report.json").read_text())["command"]
+    assert f"{installed.folder}/venv/lib" in command, "the playbooks come from the wheel"
+    assert str(CHECKOUT) not in command
+    assert json.loads(installed.cpkit("health", "-i", lab, "-o", "json"))["verdict"] == "healthy"
+    assert parse_json(installed.cpkit(*words))["changed"] == 0

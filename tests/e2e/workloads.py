@@ -1,4 +1,4 @@
-"""What lives in a cluster while it is changed, with clients that notice when it does not answer."""
+"""Workloads that run while a cluster is changed, and clients that notice any interruption."""
 
 from base64 import b64encode
 from collections.abc import Iterator

@@ -6,17 +6,44 @@ import sys
 from pathlib import Path
 
 import pytest
+from ruamel.yaml import YAML
+
+from cpkit.paths import ansible_root
 
 pytestmark = pytest.mark.long(minutes=9)
 
 HERE = Path(__file__).parent
 SCENARIOS = sorted(path.parent.name for path in HERE.glob("*/molecule.yml"))
+# These roles change a running cluster, so tests/e2e covers them.
+NEED_A_RUNNING_CLUSTER = {
+    "ca_rotation",
+    "certificates",
+    "encryption_keys",
+    "etcd_restore",
+    "gate",
+    "kubeadm",
+    "operator_user",
+    "retire",
+    "rollout",
+}
 TIMEOUT = 600.0  # seconds; a scenario takes one minute at most on an idle machine
 DESTROY_TIMEOUT = 60.0  # seconds to delete the machines after a timeout
 
 
-def test_every_role_that_works_alone_has_a_scenario() -> None:
-    assert SCENARIOS == ["etcd", "load_balancer", "node", "pki", "worker"]
+def roles_in(playbook: Path) -> set[str]:
+    """Return the roles that a playbook applies, including those of the playbooks that it imports."""
+    roles = set()
+    for play in YAML(typ="safe").load(playbook):
+        if imported := play.get("ansible.builtin.import_playbook"):
+            roles |= roles_in(playbook.parent / imported)
+        roles |= {role if isinstance(role, str) else role["role"] for role in play.get("roles", ())}
+        roles |= {role["name"] for task in play.get("tasks", ()) if (role := task.get("ansible.builtin.import_role"))}
+    return roles
+
+
+def test_every_role_that_installs_something_is_in_a_scenario() -> None:
+    converged = {role for scenario in SCENARIOS for role in roles_in(HERE / scenario / "converge.yml")}
+    assert {path.name for path in (ansible_root() / "roles").iterdir()} - converged == NEED_A_RUNNING_CLUSTER
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
