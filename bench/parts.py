@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from random import Random
 from statistics import mean, median
 from unittest.mock import patch
 
+from bench.failover import measure_failover
 from bench.floor import read_files, start_by_hand
 from bench.kubeadm import renew_by_hand, upgrade_by_hand
 from bench.lab import SIZES, fresh_machines, own_lab, settle
@@ -320,6 +322,7 @@ ONE_CLUSTER: Mapping[str, Callable[[Cluster], Iterator[Row]]] = {
     "bootstrap": measure_bootstrap,
     "health": measure_health,
     "memory": measure_memory,
+    "failover": measure_failover,
     "rotation": measure_rotation,
     "upgrade": measure_upgrade,
     "backup": measure_backup,
@@ -386,6 +389,8 @@ def failed_requests(api: Load, service: ServiceRequests) -> Iterator[Row]:
     yield Row(f"failed API requests, out of {api.requests}", len(api.failures), "", bound=0)
     dropped = len(api.errors) - len(api.failures)
     yield Row("other requests that timed out or were dropped during an etcd leader change", dropped, "")
+    yield Row("longest gap between API responses", api.longest_gap, bound=1)
+    yield Row("longest wait of a single API client", api.longest_wait, bound=3)
     asked = service.answered + service.failed
     yield Row(f"failed Service requests, out of {asked}", service.failed, "", bound=0)
 
@@ -402,4 +407,4 @@ def fill_database(cluster: Cluster, written: int = 0, values: int = VALUES, size
         put, transaction = client.etcd3.transactions.put, client.etcd3.transaction
         for begin in range(written, values, TRANSACTION):
             names = [f"/bench/{number:08}" for number in range(begin, begin + TRANSACTION)]
-            transaction([], [put(name, os.urandom(size // 2).hex()) for name in names], [])
+            transaction([], [put(name, Random(name).randbytes(size // 2).hex()) for name in names], [])
