@@ -59,7 +59,8 @@ def test_it_is_healthy_and_migrates_without_getting_kubelets(cluster):
 
 def test_its_backup_is_restored(cluster, directory):
     cluster.kubectl("delete", "configmap", "kept")
-    words = ("latest", "--identity", str(directory / "backup.key"), "--confirm", cluster.lab.name)
+    (backup,) = cluster.lab.json("backup", "list")["backups"]  # unsigned, so `latest` would refuse it
+    words = (backup["name"], "--identity", str(directory / "backup.key"), "--confirm", cluster.lab.name)
     cluster.lab.cpkit("restore", "etcd", *words)
     assert cluster.kubectl("get", "configmap", "kept", "-o", "jsonpath={.data.number}") == "1"
     cluster.kubectl("get", "clusterrolebinding", "kubeadm:apiserver-kubelet-client")  # which the backup lacks
