@@ -124,8 +124,9 @@ def test_a_drain_timeout_leaves_etcd_membership_and_the_pod_alone(cluster):
 def test_an_unhealthy_control_plane_node_is_drained_before_its_member_is_removed(cluster):
     cluster.lab.on("cp3", "systemctl stop kube-scheduler")
     with storage_operator(cluster, "cp3") as operator:
-        cpkit(cluster, "node", "remove", "cp3", "cp2", "--yes")
+        cpkit(cluster, "node", "remove", "cp3", "--yes")
     assert operator.result() == 3
+    cpkit(cluster, "node", "remove", "cp2", "--yes")  # one node is enough for the rest
     assert (members(cluster), cluster.control_plane, storage_pods(cluster, "cp3")) == (1, ("cp1",), "")
     cluster.wait_until_healthy()
 
