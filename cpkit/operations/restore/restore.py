@@ -50,6 +50,7 @@ from cpkit.snapshot.agent import POLICY_UNIT
 from cpkit.snapshot.collect import ABORTING, RestoreFacts, collect, read_restore_facts
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import Snapshot
+from cpkit.waiting import scaled
 
 PREPARE, RESTORE, ABORT = "Prepare the machines", "Restore etcd on all nodes", "Go back to the old data"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
@@ -138,7 +139,7 @@ class RestoreCheck:
         return revision
 
     def check_cluster(self) -> tuple[Finding, ...]:
-        text = f"etcd runs, but the cluster is not healthy after {CLUSTER_TIMEOUT:.0f} s"
+        text = f"etcd runs, but the cluster is not healthy after {scaled(CLUSTER_TIMEOUT):.0f} s"
         _, findings = self._wait(ALL_CHECKS, CLUSTER_TIMEOUT)
         raise_blocking(findings, text, "See: cpkit health")
         return findings

@@ -66,6 +66,10 @@ options:
     description: A URL on the node that answers 200 once its API server is ready.
     type: str
     default: https://127.0.0.1:6443/readyz
+  timeout_scale:
+    description: Multiplies how long to wait for O(ready_url).
+    type: int
+    default: 1
 author: cpkit
 """
 
@@ -515,7 +519,7 @@ class Restore:
             self.marker.write(rejected=False)
         changed = self._start("serving", API)
         url = self.marker.values.get("ready_url", READY_URL)
-        wait_until_ready("kube-apiserver.service", url, AUTHORITY, READY_TIMEOUT)
+        wait_until_ready("kube-apiserver.service", url, AUTHORITY, READY_TIMEOUT * self.wanted["timeout_scale"])
         return changed
 
     def start_controllers(self) -> bool:
@@ -610,6 +614,7 @@ def main() -> None:
             "layout": {"type": "str", "choices": ["cpkit", "kubeadm"], "default": "cpkit"},
             "etcdutl": {"type": "str", "default": ETCDUTL},
             "ready_url": {"type": "str", "default": READY_URL},
+            "timeout_scale": {"type": "int", "default": 1},
         },
         supports_check_mode=True,
     )

@@ -27,7 +27,7 @@
   environment: {NO_PROXY: "*"}
   register: kubeadm__pods
   until: kubeadm__pods_ready or kubeadm__pods.attempts > 100 # otherwise this task would fail, and no_log hide why
-  retries: 100
+  retries: "{{ 100 * cluster_timeout_scale }}"
   delay: 2
   no_log: true # the environment of a Pod may have passwords
   changed_when: false

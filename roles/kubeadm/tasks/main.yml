@@ -5,7 +5,7 @@
     argv: [pgrep, --exact, --euid=0, kubeadm]
   register: kubeadm__other
   until: kubeadm__other.rc != 0
-  retries: 300
+  retries: "{{ 300 * cluster_timeout_scale }}"
   delay: 3
   changed_when: false
   failed_when: kubeadm__other.rc != 1
