@@ -12,6 +12,12 @@ from tests.e2e.lab import Lab, LabFactory, run_cpkit, set_variables
 pytest.register_assert_rewrite(*(f"tests.e2e.{name}" for name in ("background", "playbooks", "upgrades")))
 
 
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Print a failure at once; the summary may be many minutes away."""
+    if report.failed:
+        print(f"\n{report.longreprtext}", flush=True)  # noqa: T201
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _ctrl_c() -> None:
     """Restore the SIGINT handler: a shell ignores the signal in background jobs, and cpkit would inherit that."""

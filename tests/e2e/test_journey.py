@@ -49,8 +49,8 @@ class Journey:
 
 @pytest.fixture(scope="module")
 def traits() -> str:
-    """The value of `cpkit lab up --like`: none, for fresh machines."""
-    return ""
+    """The value of `cpkit lab up --like`: fresh hosts that receive their binaries over SSH, as real ones do."""
+    return "no-cache,small-home"
 
 
 @pytest.fixture(scope="module")
@@ -71,6 +71,21 @@ def test_bootstrap_installs_a_healthy_cluster_and_a_second_run_changes_nothing(j
     assert journey.cluster.lab.report("bootstrap")["changed"] == 0
     assert journey.cluster.unit_starts() == before
     journey.cpkit("plan")
+
+
+def test_a_worker_has_only_the_binaries_that_it_runs(journey: Journey) -> None:
+    assert not journey.cluster.lab.on("wk1", "ls -A /var/cache/cpkit/artifacts"), "they were sent over SSH"
+    installed = journey.cluster.lab.on("wk1", "find /opt/cpkit -mindepth 1 -maxdepth 1 -type d -printf '%f\\n'")
+    assert set(installed.split()) == {
+        "cni",
+        "containerd",
+        "flannel",
+        "kube-proxy",
+        "kubectl",
+        "kubelet",
+        "pause",
+        "runc",
+    }
 
 
 def test_pods_answer_through_their_service_and_nodes_are_measured(journey: Journey) -> None:
