@@ -19,8 +19,13 @@ completion_app = new_app()
         "cpkit completion fish > ~/.config/fish/completions/cpkit.fish",
     )
 )
-def completion(shell: Annotated[Literal["bash", "zsh", "fish"], typer.Argument(help="Your shell.")]) -> None:
-    """Print what makes Tab complete commands, options, inventories, nodes, and the backups in a directory."""
+def completion(
+    shell: Annotated[Literal["bash", "zsh", "fish"], typer.Argument(help="The shell to generate the script for.")],
+) -> None:
+    """Generate a shell completion script.
+
+    It completes commands, options, inventories, nodes, and the names of backups stored in a directory.
+    """
     echo(get_completion_script(prog_name="cpkit", complete_var="_CPKIT_COMPLETE", shell=shell))
 
 
@@ -29,7 +34,7 @@ version_app = new_app()
 
 @version_app.command(epilog=examples("cpkit version", "cpkit version -o json"))
 def version(output: OutputOption = "table") -> None:
-    """Print cpkit's version, and the newest that it knows of each minor of Kubernetes."""
+    """Print the cpkit version, and the newest known patch release of each Kubernetes minor version."""
     from cpkit.versions import version_table
 
     rows = [

@@ -13,32 +13,35 @@ from cpkit.errors import Exit, UsageError
 if TYPE_CHECKING:
     from cpkit.binaries.cache import Entry, Target
 
-artifacts_app = new_app("Fetch, verify and export the binaries and images of nodes.")
+artifacts_app = new_app("Download, verify, and bundle the binaries and images that nodes need.")
 
 
 Arch = Literal["amd64", "arm64"]
 Only = Literal["kubernetes", "etcd"]
 VersionsOption = Annotated[
-    list[str], typer.Option("--version", help="Kubernetes version, as 1.36.3 or 1.36; may be repeated.")
+    list[str], typer.Option("--version", help="Kubernetes version, for example 1.36.3 or 1.36. Can be repeated.")
 ]
 EtcdVersionOption = Annotated[
-    str, typer.Option("--etcd-version", help="etcd version.  [default: the one that comes with Kubernetes]")
+    str, typer.Option("--etcd-version", help="etcd version.  [default: the version that ships with Kubernetes]")
 ]
 SourceOption = Annotated[
     str,
-    typer.Option("--source", help="auto, or the URL, directory or tar of a mirror or an exported bundle."),
+    typer.Option("--source", help="Download source: auto, or the URL, directory, or tar file of a mirror or bundle."),
 ]
 ArchOption = Annotated[
-    Arch | None, typer.Option("--arch", help="Architecture of the nodes.  [default: this machine's]")
+    Arch | None, typer.Option("--arch", help="CPU architecture of the nodes.  [default: same as this machine]")
 ]
-OnlyOption = Annotated[Only | None, typer.Option("--only", help="Only Kubernetes, or only etcd.")]
+OnlyOption = Annotated[Only | None, typer.Option("--only", help="Include only Kubernetes or only etcd.")]
 ImagesOption = Annotated[
-    list[str], typer.Option("--image", help="An image of your own, for containerd_images; may be repeated.")
+    list[str], typer.Option("--image", help="Additional image, for containerd_images. Can be repeated.")
 ]
 ClusterOption = Annotated[
     str,
     typer.Option(
-        "--inventory", "-i", metavar="NAME|PATH", help="Take versions, images and the logins of registries from it."
+        "--inventory",
+        "-i",
+        metavar="NAME|PATH",
+        help="Read versions, images, and registry credentials from this inventory.",
     ),
 ]
 
@@ -58,8 +61,8 @@ def fetch(
 ) -> None:
     """Download binaries into the cache and verify their checksums.
 
-    They come from the release site. Failed requests are retried, and downloads resume. Only if the site never
-    responds are they built from Go modules.
+    By default, binaries come from the upstream release site. Failed requests are retried, and interrupted downloads
+    resume. cpkit builds the binaries from Go modules only if the site never responds.
     """
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     lines = (
@@ -70,7 +73,7 @@ def fetch(
 
 @artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
 def list_(output: OutputOption = "table") -> None:
-    """List the cached binaries and where they came from."""
+    """List cached binaries and their sources."""
     from cpkit.binaries.cache import Cache
 
     cache = Cache.default()
@@ -92,7 +95,10 @@ def verify(
     output: OutputOption = "table",
     drop: Annotated[bool, typer.Option("--drop", help="Remove damaged binaries from the cache.")] = False,
 ) -> None:
-    """Verify the checksums of all cached binaries; exit code 3 if one is damaged."""
+    """Verify the checksums of all cached binaries.
+
+    Exits with 3 if a binary is damaged.
+    """
     from cpkit.binaries.cache import Cache
 
     cache = Cache.default()
@@ -120,7 +126,10 @@ def verify(
     )
 )
 def export(
-    destination: Annotated[Path, typer.Argument(metavar="FILE_OR_DIR", help="A directory, .tar, .tar.gz or .tar.xz.")],
+    destination: Annotated[
+        Path,
+        typer.Argument(metavar="FILE_OR_DIR", help="Destination: a directory, or a .tar, .tar.gz, or .tar.xz file."),
+    ],
     version: VersionsOption = [],  # noqa: B006 - typer copies it
     etcd_version: EtcdVersionOption = "",
     source: SourceOption = "auto",
@@ -130,7 +139,10 @@ def export(
     inventory: ClusterOption = "",
     output: OutputOption = "table",
 ) -> None:
-    """Write a bundle for machines without internet access; fetch what the cache lacks."""
+    """Export a bundle for air-gapped installation.
+
+    Anything missing from the cache is downloaded first.
+    """
     from cpkit.binaries.cache import OwnImage
     from cpkit.binaries.fetch import export
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from cpkit.run import Listener
 
 NameArgument = Annotated[
-    str, typer.Argument(metavar="BACKUP", help="The backup's name, or latest.", autocompletion=complete.backups)
+    str, typer.Argument(metavar="BACKUP", help="Backup name, or `latest`.", autocompletion=complete.backups)
 ]
 StoreOption = Annotated[
     str,
@@ -57,27 +57,30 @@ StoreOption = Annotated[
         "--store",
         "-s",
         metavar="STORE",
-        help="A directory, sftp://user@host/path or s3://bucket/prefix?endpoint=…; default: the inventory's.",
+        help="Backup location: a directory, sftp://user@host/path, or s3://bucket/prefix?endpoint=URL. "
+        "Defaults to backup_store in the inventory.",
     ),
 ]
-AllOption = Annotated[bool, typer.Option("--all", "-a", help="All backups in the store.")]
+AllOption = Annotated[bool, typer.Option("--all", "-a", help="Select all backups in the backup location.")]
 RecipientOption = Annotated[
-    list[str] | None, typer.Option("--recipient", "-r", metavar="age1…", help="Encrypt to this public key; repeatable.")
+    list[str] | None,
+    typer.Option("--recipient", "-r", metavar="age1…", help="Encrypt to this public key. Can be repeated."),
 ]
 PassphraseFileOption = Annotated[
     Path | None, typer.Option("--passphrase-file", help="Read the passphrase from the first line of this file.")
 ]
 IdentityOption = Annotated[
-    Path | None, typer.Option("--identity", "-I", metavar="FILE", help="The private key that decrypts backups.")
+    Path | None, typer.Option("--identity", "-I", metavar="FILE", help="Private key file for decrypting backups.")
 ]
 ScratchOption = Annotated[
-    Path | None, typer.Option("--scratch", metavar="DIR", help="A tmpfs for the restored data, instead of /dev/shm.")
+    Path | None,
+    typer.Option("--scratch", metavar="DIR", help="tmpfs directory for the restored data, instead of /dev/shm."),
 ]
 AllowUnencryptedOption = Annotated[
-    bool, typer.Option("--allow-unencrypted", help="Although a key is given, accept a backup that is not encrypted.")
+    bool, typer.Option("--allow-unencrypted", help="Accept an unencrypted backup even though a key was given.")
 ]
 LostOption = Annotated[
-    list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Nodes that are gone for good.")
+    list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Nodes that are permanently lost.")
 ]
 PASSPHRASE_LENGTH = 8
 
@@ -174,7 +177,7 @@ def _ask_passphrase(*, new: bool) -> str:
     return text
 
 
-backup_app = new_app("Take, list, verify and prune backups of a cluster.")
+backup_app = new_app("Create, list, verify, and prune backups.")
 
 
 @backup_app.command(
@@ -193,22 +196,27 @@ def take(
     recipients_file: Annotated[
         Path | None, typer.Option("--recipients-file", "-R", help="Encrypt to the public keys in a file, one per line.")
     ] = None,
-    passphrase: Annotated[bool, typer.Option("--passphrase", "-p", help="Encrypt with a passphrase; asks.")] = False,
+    passphrase: Annotated[
+        bool, typer.Option("--passphrase", "-p", help="Prompt for a passphrase and encrypt with it.")
+    ] = False,
     passphrase_file: PassphraseFileOption = None,
     no_encrypt: Annotated[
-        bool, typer.Option("--no-encrypt", help="Do not encrypt, and leave out the cluster's private keys.")
+        bool, typer.Option("--no-encrypt", help="Do not encrypt the backup, and omit the cluster's private keys.")
     ] = False,
     include_keys_in_clear: Annotated[
-        bool, typer.Option("--include-keys-in-clear", help="With --no-encrypt: include the private keys all the same.")
+        bool, typer.Option("--include-keys-in-clear", help="With --no-encrypt, include the private keys anyway.")
     ] = False,
-    member: Annotated[str, typer.Option("--member", metavar="NODE", help="Take the snapshot from this member.")] = "",
+    member: Annotated[
+        str, typer.Option("--member", metavar="NODE", help="Take the snapshot from this etcd member.")
+    ] = "",
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Back up etcd, the PKI, the encryption keys, the API server's settings and the inventory.
+    """Back up etcd, the PKI, the encryption keys, the API server configuration, and the inventory.
 
-    The snapshot streams from a healthy member through SSH into the store, and is encrypted on the way; no plaintext
-    touches a disk. It is read back from the store before it is listed. No quorum is needed.
+    The snapshot streams over SSH from a healthy etcd member to the backup location. It is encrypted as it streams, so
+    no plaintext is written to disk. A backup is listed only after cpkit has read it back. This command works without
+    etcd quorum.
     """
     from cpkit.change.backup import BackupOptions, take_backup
 
@@ -240,7 +248,7 @@ def list_(
     everything: AllOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """List the backups in a store, newest first, and what interrupted uploads have left there."""
+    """List backups, newest first, and files left by interrupted uploads."""
     from cpkit.backup.store import read_catalogue
 
     with _open_store(store, inventory) as (opened, cluster, trust):
@@ -256,7 +264,7 @@ def show(
     store: StoreOption = "",
     output: OutputOption = "table",
 ) -> None:
-    """Show what is known of a backup without decrypting it."""
+    """Show a backup's metadata without decrypting it."""
     from cpkit.backup.store import find_backup
 
     with _open_store(store, inventory) as (opened, cluster, trust):
@@ -280,17 +288,18 @@ def verify(
     identity: IdentityOption = None,
     passphrase_file: PassphraseFileOption = None,
     allow_unencrypted: AllowUnencryptedOption = False,
-    drill: Annotated[bool, typer.Option("--drill", help="Restore it on this machine as well, and compare.")] = False,
+    drill: Annotated[bool, typer.Option("--drill", help="Also run a restore drill on this machine.")] = False,
     scratch: ScratchOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Read a backup, decrypt it, and check every checksum, etcd's own as well.
+    """Decrypt a backup and verify all checksums, including etcd's own.
 
-    --drill proves that it can be restored: a throw-away etcd and API server on this machine, in memory and on loopback
-    only, must hold the keys that the members hashed, as many of each resource, and Secrets that can be decrypted. The
-    result says how long it took. The cluster is not contacted.
+    --drill tests that the backup can be restored. It starts a temporary etcd and API server on this machine, in memory
+    and on loopback only. The restored keys must match the hash that the members reported, the object count of each
+    resource must match, and Secrets must decrypt. The result includes how long the drill took. The cluster is not
+    contacted.
 
-    `backup list` shows when each backup was last verified and drilled. Exit code 3 if one is damaged.
+    `cpkit backup list` shows when each backup was last verified and drilled. Exits with 3 if a backup is damaged.
     """
     from cpkit.backup.archive import NoSuchBackup
     from cpkit.backup.store import find_backup, read_catalogue
@@ -358,9 +367,10 @@ def open_(
     scratch: ScratchOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Serve a backup on this machine until Ctrl-C, to look into it and copy objects with kubectl.
+    """Serve a backup locally, so that you can inspect it and copy objects with kubectl.
 
-    A throw-away etcd and API server serve it, in memory and on loopback only. The cluster is not contacted.
+    A temporary etcd and API server run in memory and on loopback only, until you press Ctrl-C. The cluster is not
+    contacted.
     """
     from cpkit.backup.store import find_backup
     from cpkit.operations.drill import DrillOptions, open_backup
@@ -396,17 +406,23 @@ def prune(
     *,
     store: StoreOption = "",
     keep_last: Annotated[int | None, typer.Option(min=0, help="Keep the N newest backups.")] = None,
-    keep_daily: Annotated[int | None, typer.Option(min=0, help="Keep the newest of each of N days.")] = None,
-    keep_weekly: Annotated[int | None, typer.Option(min=0, help="Keep the newest of each of N weeks.")] = None,
-    keep_monthly: Annotated[int | None, typer.Option(min=0, help="Keep the newest of each of N months.")] = None,
+    keep_daily: Annotated[
+        int | None, typer.Option(min=0, help="Keep N daily backups (the newest of each day).")
+    ] = None,
+    keep_weekly: Annotated[
+        int | None, typer.Option(min=0, help="Keep N weekly backups (the newest of each week).")
+    ] = None,
+    keep_monthly: Annotated[
+        int | None, typer.Option(min=0, help="Keep N monthly backups (the newest of each month).")
+    ] = None,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Delete the backups that no rule keeps, and what interrupted uploads have left.
+    """Delete backups outside the retention policy, and files left by interrupted uploads.
 
-    The newest backup, and the newest one that a drill has restored, are always kept. With backup_signers in the
-    inventory, a backup without a valid signature never displaces another one.
+    The newest backup and the newest backup that passed a drill are always kept. If the inventory sets backup_signers, a
+    backup without a valid signature never displaces another backup.
     """
     from cpkit.backup.archive import now
     from cpkit.backup.store import Retention, open_store
@@ -440,12 +456,15 @@ def delete(
     *,
     store: StoreOption = "",
     ignore_not_found: Annotated[
-        bool, typer.Option("--ignore-not-found", help="Succeed if there is no such backup.")
+        bool, typer.Option("--ignore-not-found", help="Succeed if the backup does not exist.")
     ] = False,
     yes: YesOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Delete one backup. To delete old ones by rules: cpkit backup prune."""
+    """Delete one backup.
+
+    To delete old backups according to a retention policy, use `cpkit backup prune`.
+    """
     from cpkit.backup.archive import NoSuchBackup
     from cpkit.backup.store import LATEST, delete_backup, find_backup
 
@@ -468,11 +487,12 @@ def delete(
 
 @backup_app.command(epilog=examples("cpkit backup key ~/backup.key"))
 def key(
-    file: Annotated[Path, typer.Argument(help="The new file for the private key.")], output: OutputOption = "table"
+    file: Annotated[Path, typer.Argument(help="File to create for the private key.")], output: OutputOption = "table"
 ) -> None:
-    """Make a key pair for backups: the private key goes into the file, the public key is printed.
+    """Generate a key pair for encrypting backups.
 
-    Keep the file away from the cluster and from the store: it decrypts every backup, and without it none can be read.
+    The private key is written to the file, and the public key is printed. Keep the file outside the cluster and the
+    backup location. It decrypts every backup, and the backups cannot be read without it.
     """
     from cpkit.backup.keys import make_identity
 
@@ -653,26 +673,37 @@ def etcd(
     allow_unencrypted: AllowUnencryptedOption = False,
     confirm: ConfirmOption = "",
     again: Annotated[
-        bool, typer.Option("--again", help="Restore the same backup once more, and undo what was written since.")
+        bool,
+        typer.Option(
+            "--again", help="Restore the same backup again, discarding everything written since the last restore."
+        ),
     ] = False,
     abort: Annotated[
-        bool, typer.Option("--abort", help="Go back to the old data, if etcd has not started on the restored data.")
+        bool,
+        typer.Option(
+            "--abort",
+            help="Return to the old data, if etcd has not started on the restored data or that data failed its check.",
+        ),
     ] = False,
     other_machines: Annotated[
-        bool, typer.Option("--other-machines", help="Restore a backup of other machines, or of another cluster.")
+        bool,
+        typer.Option(
+            "--other-machines", help="Restore a backup that was taken on other hosts or from another cluster."
+        ),
     ] = False,
     lost: LostOption = None,
     ignore: IgnoreOption = None,
     dry_run: DryRunOption = False,
-    no_backup: Annotated[bool, typer.Option("--no-backup", help="Take no new backup afterwards.")] = False,
+    no_backup: Annotated[bool, typer.Option("--no-backup", help="Do not take a new backup after the restore.")] = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Restore etcd on all control-plane nodes at once, or finish an interrupted restore.
+    """Restore etcd on all control-plane nodes at once, or resume an interrupted restore.
 
-    Everything is checked before anything stops: the whole backup, keys, versions, disks, every node. The old data is
-    moved aside, never deleted. No member starts on the restored data before every member has it. After an interruption,
-    the same command continues, and --abort restores the old data.
+    Before stopping anything, cpkit checks the entire backup, the keys, the versions, the disks, and every node. The old
+    data is moved aside, never deleted. No member starts on the restored data until all members have it.
+
+    After an interruption, run the same command to resume, or use --abort to return to the old data.
     """
     from cpkit.backup.keys import require_encrypted
     from cpkit.backup.store import LATEST, open_store

@@ -49,7 +49,7 @@ certs_app = new_app()
         "cpkit certs -i prod",
         "cpkit certs -i prod --wide",
         "cpkit certs -i prod --fail-under 45 -o json",
-        note="Exit code: 0 all valid, 3 not, 4 unknown.",
+        note="Exit codes: 0 all valid, 3 a certificate is invalid or expires too soon, 4 unknown.",
     )
 )
 def certs(
@@ -57,23 +57,26 @@ def certs(
     *,
     output: OutputOption = "table",
     wide: Annotated[
-        bool, typer.Option("--wide", help="A line for every file, with subject, names and serial.")
+        bool, typer.Option("--wide", help="List every file with its subject, SANs, and serial number.")
     ] = False,
     fail_under: Annotated[
-        float | None, typer.Option(min=0, metavar="DAYS", help="Exit with 3 if anything expires sooner.")
+        float | None, typer.Option(min=0, metavar="DAYS", help="Exit with 3 if anything expires within this many days.")
     ] = None,
     timeout: Annotated[
         float | None,
         typer.Option(
-            min=1, max=600, help="Seconds to wait for nodes.", show_default="20, with many nodes one for each"
+            min=1,
+            max=600,
+            help="Seconds to wait for nodes to respond.",
+            show_default="20, or 1 per node if that is more",
         ),
     ] = None,
     ask_become_pass: AskBecomePassOption = False,
 ) -> None:
-    """List all certificates, CAs, kubeconfigs and keys: when they expire, and who uses them.
+    """List certificates, CAs, kubeconfigs, and keys, with their expiration dates and the services that use them.
 
-    Handshakes on each node show whether services have loaded the certificates on disk, and whether each client
-    certificate is accepted. Works without the API, without etcd, and with nodes that are down.
+    TLS handshakes on each node show whether services have loaded the certificates on disk, and whether each client
+    certificate is accepted. This command works even if the API, etcd, or some nodes are down.
     """
     from cpkit.health.certificates import CREDENTIAL_CHECKS, credentials, first_to_expire
     from cpkit.health.checks import exit_code, judge
@@ -114,28 +117,30 @@ def rotate_certs(
     inventory: InventoryOption,
     *,
     everything: Annotated[bool, typer.Option("--all", "-a", help="Renew all certificates.")] = False,
-    only: Annotated[list[str] | None, typer.Option(metavar="NAME[,NAME]", help="Renew only these.")] = None,
+    only: Annotated[
+        list[str] | None, typer.Option(metavar="NAME[,NAME]", help="Renew only these certificates.")
+    ] = None,
     days: Annotated[
         float | None,
         typer.Option(
             min=0,
-            help="Renew what expires within this many days.",
-            show_default="90, or a third of a certificate's life if that is less",
+            help="Renew certificates that expire within this many days.",
+            show_default="90, or a third of the certificate's lifetime if that is less",
         ),
     ] = None,
     ca: Annotated[
         list[str] | None,
-        typer.Option(metavar="CA[,CA]", help="Replace CAs: cluster, etcd, front-proxy, or all.", show_default=False),
+        typer.Option(metavar="CA[,CA]", help="CAs to rotate: cluster, etcd, front-proxy, or all.", show_default=False),
     ] = None,
     service_account: Annotated[
-        bool, typer.Option("--service-account", help="Replace the key that signs service-account tokens.")
+        bool, typer.Option("--service-account", help="Rotate the service account signing key.")
     ] = False,
     pause: Annotated[
         bool | None,
         typer.Option(
             "--pause-before-distrust/--distrust-now",
-            help="Whether to stop before old CAs and keys are distrusted.",
-            show_default="stop while Nodes and Pods need them",
+            help="Whether to pause before distrusting the old CAs and keys.",
+            show_default="pause while nodes or Pods need them",
         ),
     ] = None,
     yes: YesOption = False,
@@ -143,38 +148,42 @@ def rotate_certs(
     allow_degraded: AllowDegradedOption = False,
     recover_expired: Annotated[
         bool,
-        typer.Option("--recover-expired", help="Renew on all nodes at once, after certificates have expired."),
+        typer.Option("--recover-expired", help="Recover from expired certificates by renewing on all nodes at once."),
     ] = False,
     csr_dir: Annotated[
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Use an external CA: write requests to this directory, and install certificates from it.",
+            help="Use an external CA: write CSRs to this directory, and install signed certificates from it.",
             show_default=False,
         ),
     ] = None,
     kubeconfig: Annotated[
-        Path | None, typer.Option(help="Write the administrator's kubeconfig there afterwards.", show_default=False)
+        Path | None, typer.Option(help="Write a new admin kubeconfig to this path afterward.", show_default=False)
     ] = None,
-    merge: Annotated[bool, typer.Option("--merge", help="Keep other clusters in that kubeconfig.")] = False,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")
+    ] = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Renew certificates that expire soon or do not match the inventory, one node at a time, without a restart.
+    """Renew certificates that expire soon or no longer match the inventory.
 
-    A node is changed only while all others are healthy, etcd's leader last. If services do not accept the new
-    certificates, the node gets its previous ones back and the run stops. CAs are not replaced.
+    cpkit renews one node at a time, without restarts, and leaves the etcd leader for last. It changes a node only while
+    all other nodes are healthy. If services reject the new certificates, cpkit restores the previous ones and stops.
+    CAs are not replaced by default.
 
-    With --ca or --service-account, CAs and keys are replaced in three stages: trust old and new, issue with the new,
-    distrust the old. Handshakes verify each stage on every node. Before the last stage, the run stops while Nodes and
-    Pods may still need the old ones, and says when to run the same command again.
+    --ca and --service-account rotate CAs and keys in three stages: trust both, issue from the new one, and distrust the
+    old one. TLS handshakes verify each stage on every node. If nodes or Pods may still need the old CA or key, the run
+    pauses before the last stage and prints when to run the same command again.
 
-    With --csr-dir, an external CA signs. The first run writes a request for each certificate. The same command then
-    installs the certificates that are saved beside the requests, after it has checked all of them.
+    With --csr-dir, an external CA signs the certificates. The first run writes a certificate signing request (CSR) for
+    each one. Save the signed certificates next to the CSRs and run the same command again. cpkit validates all of them
+    before it installs any.
 
-    To add a name to the API server's certificate, add it to `cluster_extra_sans` and run this.
+    To add a SAN to the API server certificate, add it to `cluster_extra_sans` and run this command.
 
-    An interrupted run is resumed by the same command.
+    To resume an interrupted run, run the same command again.
     """
     from cpkit.change.leaves import RotateCertsOptions
     from cpkit.health.remedies import REMEDIES
@@ -371,7 +380,7 @@ def _format_external_ca(inventory: str, cluster: str, folder: Path, done: "Exter
     return "\n".join([*lines, *format_files(done.directory)])
 
 
-encryption_app = new_app("Show and rotate the key that encrypts Secrets in etcd.")
+encryption_app = new_app("Inspect or rotate the key that encrypts Secrets in etcd.")
 
 
 @encryption_app.command(
@@ -379,7 +388,7 @@ encryption_app = new_app("Show and rotate the key that encrypts Secrets in etcd.
     epilog=examples(
         "cpkit encryption status -i prod",
         "cpkit encryption status -i prod -o json",
-        note="Exit code: 0 all in order, 3 nodes or objects differ, 4 unknown.",
+        note="Exit codes: 0 consistent, 3 nodes or objects use different keys, 4 unknown.",
     ),
 )
 def status_(
@@ -388,7 +397,10 @@ def status_(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Show each node's keys, whether its API server has loaded them, and how many objects in etcd use each key."""
+    """Show the encryption keys on each node.
+
+    The output also shows whether each API server has loaded its keys, and how many objects in etcd use each key.
+    """
     from cpkit.operations.rotate_encryption_key import encryption_status
 
     found = encryption_status(load_cluster(inventory, ask_become_pass, instead=OTHER_KEY))
@@ -412,18 +424,20 @@ def rotate(
     *,
     store: StoreOption = "",
     recipient: RecipientOption = None,
-    no_backup: Annotated[bool, typer.Option("--no-backup", help="Drop the old key without a new backup.")] = False,
+    no_backup: Annotated[
+        bool, typer.Option("--no-backup", help="Remove the old key without taking a new backup.")
+    ] = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Replace the encryption key and rewrite every encrypted object, without a restart.
+    """Rotate the encryption key and re-encrypt all encrypted objects, without restarts.
 
-    The old key is dropped last: when every API server uses the new one, the raw values in etcd show that nothing is
-    encrypted with the old one, and a new backup is taken. Earlier backups need the old key; they contain it.
+    The old key is removed last: after every API server uses the new key, no raw value in etcd is encrypted with the old
+    key, and a new backup has been taken. Earlier backups still need the old key, and they contain it.
 
-    An interrupted run is resumed by the same command, with the same new key.
+    To resume an interrupted run, run the same command again. It continues with the same new key.
     """
     from cpkit.cli.backup import encryption_wanted, store_location_of
     from cpkit.operations.rotate_encryption_key import EncryptionOptions, format_key_plan, rotate_encryption_key

@@ -46,10 +46,10 @@ init_app = new_app()
 
 MACHINES = "NAME=ADDRESS[,…]"
 TargetArgument = Annotated[
-    str, typer.Argument(metavar="NAME|DIR", help="The cluster's name, for ./inventories/NAME; or a directory.")
+    str, typer.Argument(metavar="NAME|DIR", help="Cluster name (creates ./inventories/NAME), or a directory.")
 ]
-UserOption = Annotated[str, typer.Option(help="The SSH user; needs sudo, unless it is root.")]
-KeyOption = Annotated[str, typer.Option(metavar="FILE", help="Private key to log in with.")]
+UserOption = Annotated[str, typer.Option(help="SSH user. Must be root or have sudo access.")]
+KeyOption = Annotated[str, typer.Option(metavar="FILE", help="SSH private key file.")]
 INIT_EXAMPLE = examples(
     "cpkit init prod --control-plane cp1=192.0.2.11,cp2=192.0.2.12,cp3=192.0.2.13 "
     "--load-balancer lb1=192.0.2.21,lb2=192.0.2.22 --worker wk1=192.0.2.31,wk2=192.0.2.32 "
@@ -62,27 +62,31 @@ def init(
     target: TargetArgument,
     *,
     control_plane: Annotated[
-        list[str], typer.Option(metavar=MACHINES, help="1, 3, 5 or 7 machines; may be given several times.")
+        list[str], typer.Option(metavar=MACHINES, help="Control-plane hosts: 1, 3, 5, or 7. Can be repeated.")
     ],
     endpoint: Annotated[
-        str, typer.Option(metavar="HOST[:PORT]", help="The address of the API, which the load balancers share.")
+        str,
+        typer.Option(metavar="HOST[:PORT]", help="API endpoint. With load balancers, this is their virtual IP (VIP)."),
     ],
     load_balancer: Annotated[
-        list[str] | None, typer.Option(metavar=MACHINES, help="None if the endpoint is your own load balancer.")
+        list[str] | None,
+        typer.Option(metavar=MACHINES, help="Load balancer hosts. Omit if you use your own load balancer."),
     ] = None,
-    worker: Annotated[
-        list[str] | None, typer.Option(metavar=MACHINES, help="Machines for Pods; may be given several times.")
-    ] = None,
+    worker: Annotated[list[str] | None, typer.Option(metavar=MACHINES, help="Worker hosts. Can be repeated.")] = None,
     user: UserOption = "",
     key: KeyOption = "",
     kubernetes_version: Annotated[
-        str, typer.Option(metavar="VERSION", help="As 1.36.3 or 1.36.", show_default="cpkit's own")
+        str,
+        typer.Option(
+            metavar="VERSION", help="Kubernetes version, for example 1.36.3 or 1.36.", show_default="chosen by cpkit"
+        ),
     ] = "",
     output: OutputOption = "table",
 ) -> None:
-    """Write a commented inventory: hosts.yml, and group_vars/all.yml with every variable and its default.
+    """Generate an inventory for a new cluster.
 
-    It is checked before it is put in place, and an inventory that exists is never touched.
+    Writes hosts.yml and group_vars/all.yml, which documents every variable and its default. An invalid inventory is not
+    saved, and an existing one is never overwritten.
     """
     from cpkit.inventory.template import InitRequest, create_inventory
 
@@ -129,7 +133,7 @@ adopt_app = new_app()
         "cpkit adopt prod --host cp1=192.0.2.11 --user admin --dry-run",
         "cpkit adopt prod --host cp1=192.0.2.11 --user admin",
         "cpkit adopt prod --host cp1=203.0.113.1,cp2=203.0.113.2,cp3=203.0.113.3 --user admin --key ~/.ssh/id_ed25519",
-        note="Exit code: 0 found, 3 refused, 4 a node's state is unknown.",
+        note="Exit codes: 0 cluster discovered, 3 refused, 4 a node's state is unknown.",
     )
 )
 def adopt(
@@ -139,23 +143,30 @@ def adopt(
         list[str],
         typer.Option(
             metavar=MACHINES,
-            help="A control-plane node, as its Node is called. More only where SSH needs other addresses than theirs.",
+            help="A control-plane node, named as in `kubectl get nodes`. List other nodes only if their SSH "
+            "address differs from their node address.",
         ),
     ],
     user: UserOption = "",
     key: KeyOption = "",
     ssh_args: Annotated[
-        str, typer.Option(metavar="OPTIONS", help="More options of ssh, as `-o ProxyJump=admin@bastion.example.org`.")
+        str,
+        typer.Option(
+            metavar="OPTIONS", help="Additional ssh options, for example `-o ProxyJump=admin@bastion.example.org`."
+        ),
     ] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what is found, and write no inventory.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show the discovered cluster without writing an inventory.")
+    ] = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Find a running cluster of kubeadm's or kubespray's, and write its inventory. No machine is changed.
+    """Generate an inventory for a running kubeadm or Kubespray cluster.
 
-    From then on cpkit shows its health and certificates, takes backups and tests them. One of kubeadm's it also renews,
-    restores and upgrades. A cluster that cpkit cannot look after is refused with the reason, and an inventory that
-    exists is never touched.
+    No host is changed. With the inventory, cpkit can check health and certificates, and take and verify backups. For
+    kubeadm clusters, it can also renew certificates, restore, and upgrade.
+
+    If the cluster is not supported, cpkit refuses and explains why. An existing inventory is never overwritten.
     """
     from cpkit.operations.adopt.adopt import AdoptRequest, adopt
     from cpkit.output.adoption import adoption_json, adoption_text
@@ -173,9 +184,9 @@ schema_app = new_app()
 @schema_app.command(epilog=examples("cpkit schema | jq '.properties | keys'"))
 def schema(
     *,
-    hosts: Annotated[bool, typer.Option("--hosts", help="The schema of hosts.yml instead.")] = False,
+    hosts: Annotated[bool, typer.Option("--hosts", help="Print the schema for hosts.yml instead.")] = False,
 ) -> None:
-    """Print the JSON Schema of group_vars/all.yml: every variable with its meaning, type and default."""
+    """Print the JSON Schema for group_vars/all.yml, with the description, type, and default of every variable."""
     from cpkit.inventory.spec import hosts_schema, variables_schema
 
     echo(json.dumps(hosts_schema() if hosts else variables_schema(), indent=2))
@@ -194,10 +205,12 @@ def preflight(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Check whether machines are ready for a bootstrap, and say how to fix what is not.
+    """Check that hosts are ready for bootstrap, and suggest fixes.
 
-    Nothing is installed. Ports are opened briefly to test connections, and 5 MB are written to a temporary file to
-    measure etcd's disk. Exit code: 0 ready, 3 a check failed, 4 a node's state is unknown.
+    Nothing is installed. cpkit briefly opens ports to test connectivity, and writes a 5 MB temporary file to measure
+    the etcd disk.
+
+    Exit codes: 0 ready, 3 a check failed, 4 a node's state is unknown.
     """
     from cpkit.change.preflight import run_preflight
 
@@ -220,9 +233,9 @@ def _print_preflight(report: "PreflightReport", output: OutputFormat) -> None:
 
 bootstrap_app = new_app()
 KubeconfigOption = Annotated[
-    Path | None, typer.Option(help="Where to write the kubeconfig.", show_default="~/.kube/CLUSTER.conf")
+    Path | None, typer.Option(help="Path to write the kubeconfig to.", show_default="~/.kube/CLUSTER.conf")
 ]
-MergeOption = Annotated[bool, typer.Option("--merge", help="Keep other clusters in that kubeconfig.")]
+MergeOption = Annotated[bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")]
 
 
 @bootstrap_app.command(
@@ -237,21 +250,23 @@ def bootstrap(
     *,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
-    diff: Annotated[bool, typer.Option("--diff", help="Show the differences of all files but secrets.")] = False,
+    diff: Annotated[bool, typer.Option("--diff", help="Show a diff of every file, except secrets.")] = False,
     ignore: IgnoreOption = None,
     kubeconfig: KubeconfigOption = None,
     merge: MergeOption = False,
     kubelets: Annotated[
         bool,
-        typer.Option("--kubelets", help="Add kubelets to a control plane that an earlier release installed without."),
+        typer.Option(
+            "--kubelets", help="Add kubelets to a control plane that an earlier release installed without them."
+        ),
     ] = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Bring up a highly available cluster.
+    """Create a highly available cluster.
 
-    The machines are checked, the plan is confirmed, and at the end the health of the cluster is verified. To resume
-    an interrupted run, run the same command again. An existing cluster is never initialised again.
+    cpkit runs the preflight checks, asks you to confirm the plan, installs the cluster, and verifies its health. To
+    resume an interrupted run, run the same command again. An existing cluster is never reinitialized.
     """
     from cpkit.health.checks import exit_code
     from cpkit.operations.bootstrap import BootstrapOptions, bootstrap
@@ -309,17 +324,21 @@ def kubeconfig(
     *,
     kubeconfig: KubeconfigOption = None,
     merge: MergeOption = False,
-    oidc: Annotated[bool, typer.Option("--oidc", help="Write one for people, who log in with kubelogin.")] = False,
-    issuer: Annotated[str, typer.Option("--issuer", metavar="URL", help="With --oidc: which of several.")] = "",
+    oidc: Annotated[
+        bool, typer.Option("--oidc", help="Write a kubeconfig for users who log in through OIDC with kubelogin.")
+    ] = False,
+    issuer: Annotated[
+        str, typer.Option("--issuer", metavar="URL", help="With --oidc, the issuer to use if there are several.")
+    ] = "",
     scope: Annotated[
-        list[str] | None, typer.Option("--scope", help="With --oidc: a scope to ask for; may be repeated.")
+        list[str] | None, typer.Option("--scope", help="With --oidc, a scope to request. Can be repeated.")
     ] = None,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Write the administrator's kubeconfig on this machine, as the control plane has it now.
+    """Copy the current admin kubeconfig from the control plane to this machine.
 
-    For another machine to work from, or after the certificate in your own kubeconfig has expired.
+    Use this command on a new workstation, or when the certificate in your kubeconfig has expired.
     """
     from cpkit.kube import PEOPLE, check_kubeconfig_path, default_kubeconfig_path, write_kubeconfig, write_login
 
@@ -360,7 +379,7 @@ PlanOnlyOption = Annotated[
         "cpkit plan -i prod",
         "cpkit plan -i prod --only cp1",
         "cpkit plan -i prod -o json",
-        note="Exit code: 0 no differences, 5 differences, 3 no such cluster, 4 unknown state.",
+        note="Exit codes: 0 no drift, 3 the cluster does not exist, 4 unknown, 5 drift found.",
     )
 )
 def plan(
@@ -370,10 +389,10 @@ def plan(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Compare every node with the inventory, and show what `cpkit reconfigure` would change.
+    """Show drift between the inventory and the nodes, which `cpkit reconfigure` would correct.
 
-    The roles run in check mode, so everything they install is compared: files, units, flags of running processes,
-    binaries and certificates. Nothing is changed.
+    The Ansible roles run in check mode, so nothing is changed. The comparison covers everything that they install:
+    files, systemd units, flags of running processes, binaries, and certificates.
     """
     from cpkit.operations.reconfigure import ReconfigureOptions, preview_changes
     from cpkit.output.plans import drift_json, drift_page
@@ -410,16 +429,20 @@ def reconfigure(
     allow_degraded: AllowDegradedOption = False,
     remove_timers: Annotated[
         bool,
-        typer.Option("--remove-timers", help="Remove an earlier release's timers for certificates and backups."),
+        typer.Option(
+            "--remove-timers", help="Remove the certificate and backup timers that an earlier release installed."
+        ),
     ] = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Apply changed settings of the inventory to a running cluster: flags, SANs, etcd, HAProxy, kubelets.
+    """Apply inventory changes to a running cluster, such as flags, SANs, and etcd, HAProxy, or kubelet settings.
 
-    Edit the inventory, see `cpkit plan`, then run this. Only services whose files differ are restarted, one node at a
-    time with health checks between, etcd's leader last. If a node does not come up, its old files are restored and the
-    run stops. The first Ctrl-C stops after the current node. To resume, run the same command again.
+    Edit the inventory, review `cpkit plan`, and then run this command. Only services whose files changed are restarted.
+    cpkit changes one node at a time, with health checks in between, and leaves the etcd leader for last. If a node does
+    not become healthy, cpkit restores its previous files and stops.
+
+    The first Ctrl-C stops the run after the current node. To resume, run the same command again.
     """
     from cpkit.operations.reconfigure import ReconfigureOptions, reconfigure
 
@@ -469,19 +492,19 @@ reset_app = new_app()
 def reset(
     inventory: InventoryOption,
     *,
-    no_backup: Annotated[bool, typer.Option("--no-backup", help="Take no backup first.")] = False,
+    no_backup: Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")] = False,
     lost: Annotated[
-        list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Unreachable nodes to leave as they are.")
+        list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Unreachable nodes to skip.")
     ] = None,
     confirm: ConfirmOption = "",
     dry_run: DryRunOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Take a cluster down for good, after a backup.
+    """Take a backup, then tear down the cluster.
 
-    Services stop on every machine, and etcd's data, keys, units and configuration are moved to a dated directory in
-    /var/lib/cpkit/aside. Nothing is deleted, and the machines are ready for another bootstrap.
+    cpkit stops the services on every host. It moves etcd data, keys, systemd units, and configuration to a dated
+    directory in /var/lib/cpkit/aside. Nothing is deleted, and the hosts are ready for another bootstrap.
     """
     from cpkit.cli.backup import encryption_wanted
     from cpkit.operations.reset import ResetOptions, reset

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 
 
 etcd_app = new_app(
-    """Inspect and maintain etcd.
+    """Inspect, maintain, and recover etcd.
 
-Each member is read over SSH with its node's certificate, so reading works without quorum."""
+cpkit queries each member over SSH with its node's certificate, so inspection works without quorum."""
 )
 
 
@@ -55,9 +55,9 @@ def compact(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Compact etcd's history, and wait until every member has finished.
+    """Compact the etcd history, and wait until every member has finished.
 
-    The API server does this every 5 minutes by itself. Clients that watch from a compacted revision relist.
+    The API server already compacts every 5 minutes. Clients that watch from a compacted revision must relist.
     """
     from cpkit.operations import etcd_maintenance
     from cpkit.operations.etcd_maintenance import etcd_change
@@ -94,17 +94,20 @@ def defrag(
         list[str] | None, typer.Option("--only", metavar="NODE[,NODE]", help="Defragment only these members.")
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Also those that would free little space; the health checks remain.")
+        bool,
+        typer.Option(
+            "--force", help="Also defragment members that would free little space. Health checks still apply."
+        ),
     ] = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Defragment etcd's database files, one member at a time, the leader last.
+    """Defragment the etcd database, one member at a time, with the leader last.
 
-    A member does not serve meanwhile, so health is checked before and after each one, and leadership is moved away
-    first. Members that would free little space are skipped.
+    A member cannot serve requests during defragmentation, so cpkit checks health before and after each member and
+    transfers leadership first. Members that would free little space are skipped.
     """
     from cpkit.change.members import members_over_ssh
     from cpkit.health.etcd import MIB
@@ -140,10 +143,10 @@ def recover_space(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Recover an etcd that refuses writes because its database has reached the quota (alarm NOSPACE).
+    """Recover from a NOSPACE alarm, when etcd rejects writes because its database has reached the quota.
 
-    Compacts the whole history, defragments one member after the other, disarms the alarm, and tests a write. The alarm
-    is not disarmed while the keys alone fill the quota. Without the alarm only the write is tested.
+    cpkit compacts the entire history, defragments one member at a time, disarms the alarm, and tests a write. The alarm
+    stays raised if the live data alone fills the quota. If there is no alarm, cpkit only tests a write.
     """
     from cpkit.operations.etcd_maintenance import etcd_change, recover_space
 
@@ -175,12 +178,13 @@ def recover(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Rebuild a cluster that has lost quorum for good from its most advanced member.
+    """Recover from permanent quorum loss by rebuilding etcd from its most up-to-date member.
 
-    Start the members that do not answer instead if you can: then no data is lost. Only when all of them are gone for
-    good, name them with --lost. The most advanced member is then backed up, and that backup is restored on every
-    control-plane node of the inventory; old data is moved aside. Remove lost machines from the inventory first, and
-    make sure that they never start again. After an interruption, run the same command again.
+    If you can, start the unreachable members instead, because that loses no data. Only if all of them are permanently
+    lost, remove them from the inventory, make sure that they never start again, and list them with --lost.
+
+    cpkit backs up the most up-to-date member, and restores that backup on every control-plane node in the inventory.
+    The old data is moved aside. To resume an interrupted run, run the same command again.
     """
     from cpkit.change.refusals import require_one_etcd
     from cpkit.cli.backup import restore_summary
@@ -225,7 +229,7 @@ def _keys(
     return held, keys.recipients([*keys.publics(held), *configured])
 
 
-CODES = "Exit code: 0 healthy, 3 unhealthy, 4 unknown."
+CODES = "Exit codes: 0 healthy, 3 unhealthy, 4 unknown."
 
 
 @etcd_app.command(epilog=examples("cpkit etcd members -i prod", "cpkit etcd members -i prod -o json", note=CODES))
@@ -235,7 +239,7 @@ def members(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """List the members with their nodes, roles, versions, and how much of the quota each database file takes."""
+    """List etcd members with their node, role, version, and database quota usage."""
     from cpkit.health.checks import exit_code, judge
     from cpkit.output.plans import members_json, members_page
     from cpkit.output.terminal import Terminal
@@ -254,12 +258,15 @@ def members(
 def alarms(
     inventory: InventoryOption,
     *,
-    disarm: Annotated[bool, typer.Option("--disarm", help="Disarm them, unless their cause persists.")] = False,
+    disarm: Annotated[bool, typer.Option("--disarm", help="Disarm the alarms, unless their cause persists.")] = False,
     yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """List raised alarms. With NOSPACE etcd refuses writes: see cpkit etcd recover-space."""
+    """List active etcd alarms.
+
+    During a NOSPACE alarm, etcd rejects writes. To recover, run `cpkit etcd recover-space`.
+    """
     from cpkit.change.members import members_over_ssh
     from cpkit.errors import Exit
     from cpkit.health.quorum import membership
@@ -289,14 +296,16 @@ def alarms(
 
 @etcd_app.command(epilog=examples("cpkit etcd move-leader cp2 -i prod"))
 def move_leader(
-    to: Annotated[str, typer.Argument(metavar="NODE", help="The new leader.", autocompletion=complete.nodes)],
+    to: Annotated[
+        str, typer.Argument(metavar="NODE", help="The member to make leader.", autocompletion=complete.nodes)
+    ],
     inventory: InventoryOption,
     *,
     yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Move etcd's leadership to another voting member."""
+    """Transfer etcd leadership to another voting member."""
     from cpkit.operations import etcd_maintenance
     from cpkit.operations.etcd_maintenance import etcd_change
 

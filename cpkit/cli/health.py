@@ -35,7 +35,7 @@ HEALTH_EXAMPLES = examples(
     "cpkit health -i prod",
     "cpkit health -i prod --watch",
     "cpkit health -i prod -o prometheus > cpkit.new; mv cpkit.new cpkit.prom",
-    note="Exit code: 0 healthy, 3 not healthy, 4 unknown.",
+    note="Exit codes: 0 healthy, 3 unhealthy, 4 unknown.",
 )
 
 
@@ -43,24 +43,24 @@ HEALTH_EXAMPLES = examples(
 def health(
     inventory: InventoryOption,
     *,
-    output: Annotated[HealthFormat, typer.Option("--output", "-o", help="How to print the result.")] = "table",
+    output: Annotated[HealthFormat, typer.Option("--output", "-o", help="Output format.")] = "table",
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")] = False,
-    everything: Annotated[bool, typer.Option("--all", "-a", help="List passed checks, too.")] = False,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Also list checks that passed.")] = False,
     timeout: Annotated[
         float | None,
         typer.Option(
             min=1,
             max=600,
-            help="Seconds to wait for nodes; what is late is unknown.",
-            show_default="20, with many nodes one for each",
+            help="Seconds to wait for nodes to respond. Later results count as unknown.",
+            show_default="20, or 1 per node if that is more",
         ),
     ] = None,
     ask_become_pass: AskBecomePassOption = False,
 ) -> None:
-    """Read every node once, and report whether the cluster is healthy.
+    """Check every node, and report whether the cluster is healthy.
 
-    Works with the API down, without quorum and with nodes that do not answer: what cannot be read is unknown, and
-    unknown is not healthy.
+    This command works even if the API is down, etcd has no quorum, or nodes are unreachable. Anything that cannot be
+    read is reported as unknown, which does not count as healthy.
     """
     from cpkit.health.checks import exit_code, judge
     from cpkit.snapshot.collect import collect
@@ -113,7 +113,7 @@ gate_app = new_app()
 GATE_EXAMPLES = examples(
     "cpkit gate before cp2 -i prod",
     "cpkit gate after cp2 -i prod --wait 60",
-    note="Exit code: 0 yes, 3 no, 4 unknown.",
+    note="Exit codes: 0 the gate passed, 3 the gate failed, 4 unknown.",
 )
 
 
@@ -121,23 +121,23 @@ GATE_EXAMPLES = examples(
 def gate(
     stage: Annotated[
         Literal["before", "after"],
-        typer.Argument(help="before: may the node go down now? after: is it back and healthy?"),
+        typer.Argument(help="before: check that the node can go down now. after: check that it is healthy again."),
     ],
     node: Annotated[
-        str, typer.Argument(metavar="NODE", help="A node of the inventory.", autocompletion=complete.nodes)
+        str, typer.Argument(metavar="NODE", help="Node name from the inventory.", autocompletion=complete.nodes)
     ],
     inventory: InventoryOption,
     *,
-    wait: Annotated[float, typer.Option(min=0, help="Seconds to keep trying until the answer is yes.")] = 0.0,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to keep retrying until the gate passes.")] = 0.0,
     allow_degraded: AllowDegradedOption = False,
     ignore: Annotated[
         list[str] | None,
-        typer.Option("--ignore", metavar="CHECK[,CHECK]", help="Checks of this node to ignore."),
+        typer.Option("--ignore", metavar="CHECK[,CHECK]", help="Checks to ignore for this node."),
     ] = None,
     output: OutputOption = "table",
     ask_become_pass: AskBecomePassOption = False,
 ) -> None:
-    """Check whether a node is safe to take down now, or whether it is back and healthy."""
+    """Check whether a node is safe to take down, or whether it is healthy again afterward."""
     from cpkit.health.checks import exit_code
     from cpkit.operations.gate import Question, ask_gate, format_gate_answer
 

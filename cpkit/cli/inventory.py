@@ -13,9 +13,9 @@ inventory_app = new_app()
     )
 )
 def show_inventory(inventory: InventoryOption, *, output: OutputOption = "table") -> None:
-    """Show what cpkit makes of an inventory: machines, the way to each by SSH, and every variable with its origin.
+    """Validate an inventory, and show its hosts, their SSH settings, and each variable's value and source.
 
-    No machine is contacted, and passwords are not shown. Exit code 2 if the inventory is not valid.
+    No host is contacted, and passwords are hidden. Exits with 2 if the inventory is invalid.
     """
     from cpkit.inventory.load import read_inventory
     from cpkit.output.inventory import inventory_json, inventory_page

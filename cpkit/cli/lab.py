@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 
 
 lab_app = new_app(
-    """Labs of containers that behave like machines: they boot systemd, accept SSH, and can fail on purpose.
+    """Manage labs: test environments whose hosts are containers that run systemd and SSH, with fault injection.
 
-A NODE is `cp1` in the lab called `lab`, and `t1/cp1` in another."""
+Specify a NODE as `cp1` in the default lab, which is named `lab`, or as `t1/cp1` in a lab named `t1`."""
 )
 
-NameArgument = Annotated[str, typer.Argument(metavar="[NAME]", help="The lab.")]
-NodesArgument = Annotated[list[str], typer.Argument(metavar="NODE...", help="NODE, or LAB/NODE.")]
+NameArgument = Annotated[str, typer.Argument(metavar="[NAME]", help="Lab name.")]
+NodesArgument = Annotated[list[str], typer.Argument(metavar="NODE...", help="Hosts, as NODE or LAB/NODE.")]
 
 
 @lab_app.command(
@@ -48,20 +48,22 @@ NodesArgument = Annotated[list[str], typer.Argument(metavar="NODE...", help="NOD
 def up(
     name: NameArgument = "lab",
     *,
-    nodes: Annotated[int | None, typer.Option(help="Control-plane nodes: 1, 3, 5 or 7.  [default: 3]")] = None,
-    balancers: Annotated[int | None, typer.Option(help="Load balancers: 0 to 2.  [default: 2]")] = None,
-    workers: Annotated[int | None, typer.Option(help="Workers, which run Pods.  [default: 2]")] = None,
-    spare: Annotated[int | None, typer.Option(help="Machines outside the cluster.  [default: 0]")] = None,
+    nodes: Annotated[
+        int | None, typer.Option(help="Number of control-plane nodes: 1, 3, 5, or 7.  [default: 3]")
+    ] = None,
+    balancers: Annotated[int | None, typer.Option(help="Number of load balancers: 0 to 2.  [default: 2]")] = None,
+    workers: Annotated[int | None, typer.Option(help="Number of workers.  [default: 2]")] = None,
+    spare: Annotated[int | None, typer.Option(help="Number of spare hosts outside the cluster.  [default: 0]")] = None,
     kubernetes_version: Annotated[
-        str | None, typer.Option(help="Version for the inventory, as 1.36.3 or 1.36.  [default: cpkit's]")
+        str | None, typer.Option(help="Kubernetes version, for example 1.36.3 or 1.36.  [default: chosen by cpkit]")
     ] = None,
     like: Annotated[
         str | None,
-        typer.Option(metavar="TRAITS", help="Traits that its machines have in the world, as cis,proxy; or all."),
+        typer.Option(metavar="TRAITS", help="Real-world host traits to simulate, for example cis,proxy, or all."),
     ] = None,
     output: OutputOption = "table",
 ) -> None:
-    """Create a lab, start what is stopped in it, or add machines to it."""
+    """Create a lab, start its stopped hosts, or add hosts to it."""
     from cpkit.lab.containers import inspect, up
     from cpkit.lab.layout import Sizes
     from cpkit.lab.traits import parse
@@ -82,14 +84,14 @@ def up(
 
 @lab_app.command(epilog=examples("cpkit lab down", "cpkit lab down t1", "cpkit lab down --all --image"))
 def down(
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The lab.  [default: lab]")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="Lab name.  [default: lab]")] = None,
     *,
-    every: Annotated[bool, typer.Option("--all", help="Every lab on this machine.")] = False,
-    image: Annotated[bool, typer.Option("--image", help="Delete the cached base image, too.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Delete every lab on this machine.")] = False,
+    image: Annotated[bool, typer.Option("--image", help="Also delete the cached base image.")] = False,
     yes: YesOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Delete a lab: its containers, network, keys and inventory."""
+    """Delete a lab, including its containers, network, keys, and inventory."""
     from cpkit.lab.containers import all_names, down
     from cpkit.lab.image import remove_images
 
@@ -109,7 +111,7 @@ def down(
 
 @lab_app.command(epilog=examples("cpkit lab web", "cpkit lab web t1"))
 def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
-    """Run two web servers behind a Service in a lab's cluster, and send them requests."""
+    """Deploy two web servers behind a Service in a lab cluster, and send requests to them."""
     from cpkit.operations.lab.web import serve_web
 
     with run_view(output) as view:
@@ -120,7 +122,7 @@ def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
 
 @lab_app.command(epilog=examples("cpkit lab up old && cpkit lab kubeadm old"))
 def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
-    """Have kubeadm make a cluster of a new lab's machines, to try cpkit adopt with."""
+    """Create a kubeadm cluster in a new lab, for trying out `cpkit adopt`."""
     from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
     from cpkit.operations.lab.kubeadm_files import KubeadmOptions
 
@@ -133,7 +135,7 @@ def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
 
 @lab_app.command(epilog=examples("cpkit lab operator", "cpkit lab operator t1"))
 def operator(name: NameArgument = "lab", output: OutputOption = "table") -> None:
-    """Build the operator's image from this checkout, and install it in a lab's cluster."""
+    """Build the operator image from this checkout, and install it in a lab cluster."""
     from cpkit.cli.operator import print_installed
     from cpkit.inventory.load import load_inventory
     from cpkit.operations.lab.operator import load_image
@@ -148,7 +150,7 @@ def operator(name: NameArgument = "lab", output: OutputOption = "table") -> None
 
 @lab_app.command("list", epilog=examples("cpkit lab list", "cpkit lab list -o json"))
 def list_labs(output: OutputOption = "table") -> None:
-    """List labs and the state of their machines."""
+    """List labs and the state of their hosts."""
     from cpkit.lab.containers import inspect
     from cpkit.lab.layout import lab_names
 
@@ -166,10 +168,10 @@ def list_labs(output: OutputOption = "table") -> None:
     epilog=examples("cpkit lab ssh cp1", "cpkit lab ssh t1/lb1 -- sudo journalctl -u haproxy"),
 )
 def ssh(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="NODE, or LAB/NODE.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Host, as NODE or LAB/NODE.")],
     command: Annotated[list[str] | None, typer.Argument(metavar="[-- COMMAND...]", help="Command to run.")] = None,
 ) -> None:
-    """Open a shell on a machine, or run a command there."""
+    """Open a shell or run a command on a host."""
     from cpkit.lab.containers import ssh_command
     from cpkit.lab.layout import find_node
 
@@ -185,10 +187,12 @@ def ssh(
 def stop(
     nodes: NodesArgument,
     *,
-    power: Annotated[bool, typer.Option("--power", help="Cut the power instead of shutting down.")] = False,
+    power: Annotated[
+        bool, typer.Option("--power", help="Simulate a power failure instead of a clean shutdown.")
+    ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Shut machines down; their disks stay."""
+    """Shut down hosts, keeping their disks."""
     from cpkit.lab.faults import stop
 
     _on_nodes(nodes, output, "stopped", lambda layout, machines: stop(layout, machines, power=power))
@@ -196,7 +200,7 @@ def stop(
 
 @lab_app.command(epilog=examples("cpkit lab start cp2"))
 def start(nodes: NodesArgument, output: OutputOption = "table") -> None:
-    """Start stopped machines, and wait until they accept SSH."""
+    """Start stopped hosts, and wait until they accept SSH connections."""
     from cpkit.lab.faults import start
 
     with run_view(output) as view:
@@ -205,7 +209,7 @@ def start(nodes: NodesArgument, output: OutputOption = "table") -> None:
 
 @lab_app.command(epilog=examples("cpkit lab pause cp1"))
 def pause(nodes: NodesArgument, output: OutputOption = "table") -> None:
-    """Freeze all processes of machines: they keep their connections and answer nothing."""
+    """Freeze all processes on hosts, so that connections stay open but get no response."""
     from cpkit.lab.faults import pause
 
     _on_nodes(nodes, output, "frozen", pause)
@@ -213,7 +217,7 @@ def pause(nodes: NodesArgument, output: OutputOption = "table") -> None:
 
 @lab_app.command(epilog=examples("cpkit lab unpause cp1"))
 def unpause(nodes: NodesArgument, output: OutputOption = "table") -> None:
-    """Unfreeze machines."""
+    """Resume paused hosts."""
     from cpkit.lab.faults import unpause
 
     _on_nodes(nodes, output, "unfrozen", unpause)
@@ -221,15 +225,18 @@ def unpause(nodes: NodesArgument, output: OutputOption = "table") -> None:
 
 @lab_app.command(epilog=examples("cpkit lab partition cp1", "cpkit lab partition cp1 --from cp2 --from lb1 --one-way"))
 def partition(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="NODE, or LAB/NODE.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Host, as NODE or LAB/NODE.")],
     *,
     others: Annotated[
-        list[str] | None, typer.Option("--from", metavar="NODE", help="Only from this node; may be repeated.")
+        list[str] | None, typer.Option("--from", metavar="NODE", help="Partition only from this host. Can be repeated.")
     ] = None,
-    one_way: Annotated[bool, typer.Option("--one-way", help="Drop only what NODE sends.")] = False,
+    one_way: Annotated[bool, typer.Option("--one-way", help="Drop only the packets that NODE sends.")] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Cut a machine off from the others until `cpkit lab heal` or a restart; SSH from this host still works."""
+    """Partition a host from the other hosts.
+
+    The partition lasts until you run `cpkit lab heal` or restart the host. SSH from this machine still works.
+    """
     from cpkit.lab.faults import partition
     from cpkit.lab.layout import find_node
 
@@ -245,7 +252,7 @@ def partition(
 
 @lab_app.command(epilog=examples("cpkit lab heal", "cpkit lab heal t1"))
 def heal(name: NameArgument = "lab", output: OutputOption = "table") -> None:
-    """Remove all partitions in a lab."""
+    """Remove all network partitions in a lab."""
     from cpkit.lab.faults import heal
     from cpkit.lab.layout import known_layout
 

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
 
 node_app = new_app(
-    """Add, remove and replace nodes of a running cluster.
+    """Add, remove, or replace nodes in a running cluster.
 
-Of the control plane, one etcd member changes at a time, and what would lose quorum is refused. Workers are drained
-first. The inventory is updated. To resume an interrupted run, run the same command again."""
+cpkit changes one etcd member at a time, and refuses any change that would lose quorum. It drains nodes before removing
+them, and updates the inventory. To resume an interrupted run, run the same command again."""
 )
 
 
@@ -47,7 +47,9 @@ first. The inventory is updated. To resume an interrupted run, run the same comm
 )
 def add(
     inventory: InventoryOption,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE=ADDRESS...", help="New nodes and their machines.")],
+    nodes: Annotated[
+        list[str], typer.Argument(metavar="NODE=ADDRESS...", help="Names and addresses of the new nodes.")
+    ],
     *,
     worker: Annotated[bool, typer.Option("--worker", help="Add workers instead of control-plane nodes.")] = False,
     ignore: IgnoreOption = None,
@@ -59,8 +61,8 @@ def add(
 ) -> None:
     """Add nodes to the cluster and the inventory.
 
-    The machines are checked first. A control-plane node joins etcd as a learner and is promoted once it has caught up;
-    then its API server starts, and the load balancers use it.
+    The new hosts must pass the preflight checks. A control-plane node joins etcd as a learner, and is promoted once it
+    has caught up. Its API server then starts and is added to the load balancers.
     """
     from cpkit.operations.nodes.change import NodeOptions
     from cpkit.operations.nodes.control_plane import add_nodes
@@ -75,7 +77,8 @@ def add(
 def remove(
     inventory: InventoryOption,
     nodes: Annotated[
-        list[str], typer.Argument(metavar="NODE...", help="Nodes of the inventory.", autocompletion=complete.nodes)
+        list[str],
+        typer.Argument(metavar="NODE...", help="Node names from the inventory.", autocompletion=complete.nodes),
     ],
     *,
     drain_timeout: DrainTimeoutOption = None,
@@ -85,9 +88,9 @@ def remove(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Remove nodes, dead or alive, from the cluster and the inventory.
+    """Remove running or failed nodes from the cluster and the inventory.
 
-    Nodes that are reachable are drained; then services stop and their data is moved aside, not deleted.
+    cpkit drains reachable nodes and stops their services. Their data is moved aside, not deleted.
     """
     from cpkit.operations.nodes.change import NodeOptions
     from cpkit.operations.nodes.control_plane import remove_nodes
@@ -110,14 +113,15 @@ def remove(
 def replace(
     inventory: InventoryOption,
     node: Annotated[
-        str, typer.Argument(metavar="NODE", help="A node of the inventory.", autocompletion=complete.nodes)
+        str, typer.Argument(metavar="NODE", help="Node name from the inventory.", autocompletion=complete.nodes)
     ],
     *,
     address: Annotated[
-        str, typer.Option("--address", metavar="ADDRESS", help="Address of the new machine, if it has another one.")
+        str, typer.Option("--address", metavar="ADDRESS", help="Address of the replacement host, if it differs.")
     ] = "",
     abandon_data: Annotated[
-        bool, typer.Option("--abandon-data", help="Move damaged etcd data aside and start empty.")
+        bool,
+        typer.Option("--abandon-data", help="Move damaged etcd data aside, and start with an empty data directory."),
     ] = False,
     drain_timeout: DrainTimeoutOption = None,
     ignore: IgnoreOption = None,
@@ -127,10 +131,10 @@ def replace(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Replace a node whose machine or disk is lost by a machine of the same name.
+    """Replace a node that lost its host or disk, keeping its name.
 
-    The lost member is removed from etcd, then the new machine joins as with `cpkit node add`. A healthy node is never
-    replaced.
+    cpkit removes the lost member from etcd, and then joins the replacement as `cpkit node add` does. A healthy node is
+    never replaced.
     """
     from cpkit.operations.nodes.change import NodeOptions
     from cpkit.operations.nodes.control_plane import replace_node

@@ -25,14 +25,18 @@ from cpkit.cli.options import (
 from cpkit.errors import UsageError
 
 operator_app = new_app(
-    """Run cpkit inside the cluster: it reports health, renews certificates, upgrades and takes backups.
+    """Manage the in-cluster operator, which reports health, renews certificates, runs upgrades, and takes backups.
 
-It is asked by custom resources: `kubectl explain controlplane.spec`, `backupschedule.spec` and `backup.spec`."""
+Configure it with custom resources. See `kubectl explain` for `controlplane.spec`, `backupschedule.spec`, and
+`backup.spec`."""
 )
 ImageOption = Annotated[
     str,
     typer.Option(
-        "--image", metavar="IMAGE", help="Its image, built from cpkit's Containerfile.", envvar="CPKIT_OPERATOR_IMAGE"
+        "--image",
+        metavar="IMAGE",
+        help="Operator image, built from cpkit's Containerfile.",
+        envvar="CPKIT_OPERATOR_IMAGE",
     ),
 ]
 
@@ -49,16 +53,16 @@ def install(
     image: ImageOption = "",
     manifests: Annotated[
         bool,
-        typer.Option("--manifests/--no-manifests", help="Apply the manifests, or leave that to somebody else."),
+        typer.Option("--manifests/--no-manifests", help="Apply the manifests, or leave that to another tool."),
     ] = True,
     yes: YesOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Install the operator, or bring it up to date; a second run changes nothing.
+    """Install or update the operator.
 
-    It gets a user of its own on every machine, and a Secret with its key and the inventory. Run this again after nodes
-    were added or the inventory was changed.
+    cpkit creates a dedicated user on every host, and a Secret with the operator's SSH key and the inventory. The
+    command is idempotent. Run it again after you add nodes or change the inventory.
     """
     from cpkit.operations.operator import OperatorOptions, install_operator
 
@@ -85,7 +89,10 @@ def uninstall(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Remove the operator, its custom resources and its user on every machine. Backups stay in their stores."""
+    """Remove the operator, its custom resources, and its user on every host.
+
+    Backups are not deleted.
+    """
     from cpkit.operations.operator import uninstall_operator
 
     cluster = load_cluster(inventory, ask_become_pass, instead="run cpkit by cron, as docs/backup.md shows")
@@ -98,7 +105,10 @@ def uninstall(
     epilog=examples("cpkit operator manifests --image registry.example.org/cpkit:0.1 > operator.yaml")
 )
 def manifests(image: ImageOption) -> None:
-    """Print the operator's manifests, for GitOps; `install --no-manifests` makes the Secret that goes with them."""
+    """Print the operator manifests, for use with GitOps.
+
+    To create the Secret that they need, run `cpkit operator install --no-manifests`.
+    """
     from cpkit.operations.operator import manifests
 
     echo(manifests(image), nl=False)
@@ -107,17 +117,21 @@ def manifests(image: ImageOption) -> None:
 @operator_app.command(
     epilog=examples(
         "cpkit operator run --kubeconfig ~/.kube/prod.conf",
-        note="For developers, on one of the cluster's machines: no other may use its key.",
+        note="For development. Run it on a cluster host; the operator's SSH key is not accepted from elsewhere.",
     )
 )
 def run(
     *,
     kubeconfig: Annotated[
-        Path | None, typer.Option(help="Reach the API by this kubeconfig, rather than as a Pod.", show_default=False)
+        Path | None,
+        typer.Option(help="Use this kubeconfig instead of the in-cluster configuration.", show_default=False),
     ] = None,
-    port: Annotated[int, typer.Option(help="Port of /healthz, /readyz and /metrics.")] = 8080,
+    port: Annotated[int, typer.Option(help="Port for /healthz, /readyz, and /metrics.")] = 8080,
 ) -> None:
-    """Run one replica of the operator; this is what its Pods do."""
+    """Run one operator replica.
+
+    This is the command that the operator's Pods run.
+    """
     if kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # the client reads it when it is imported
     try:

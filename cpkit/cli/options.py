@@ -25,7 +25,7 @@ InventoryOption = Annotated[
     typer.Option(
         "--inventory",
         "-i",
-        help="Inventory directory, the name of a lab, or a name under ./inventories.",
+        help="Inventory directory, lab name, or name of a directory under ./inventories.",
         envvar="CPKIT_INVENTORY",
         metavar="NAME|PATH",
         show_default=True,
@@ -33,19 +33,21 @@ InventoryOption = Annotated[
     ),
 ]
 OutputOption = Annotated[
-    OutputFormat, typer.Option("--output", "-o", help="Output format; a command that changes nodes prints JSON lines.")
+    OutputFormat,
+    typer.Option("--output", "-o", help="Output format. For commands that change nodes, json prints JSON Lines."),
 ]
-AskBecomePassOption = Annotated[bool, typer.Option("--ask-become-pass", "-K", help="Ask for the sudo password.")]
+AskBecomePassOption = Annotated[bool, typer.Option("--ask-become-pass", "-K", help="Prompt for the sudo password.")]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 ConfirmOption = Annotated[
-    str, typer.Option("--confirm", metavar="CLUSTER", help="The cluster's name, to confirm without a prompt.")
+    str, typer.Option("--confirm", metavar="CLUSTER", help="Confirm without a prompt by giving the cluster name.")
 ]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan and change nothing.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
 IgnoreOption = Annotated[
     list[str] | None, typer.Option("--ignore", metavar="CHECK[,CHECK]", help="Preflight checks to skip.")
 ]
 AllowDegradedOption = Annotated[
-    bool, typer.Option("--allow-degraded", help="Allow other unhealthy nodes; quorum is kept in any case.")
+    bool,
+    typer.Option("--allow-degraded", help="Proceed even if other nodes are unhealthy. Quorum is always protected."),
 ]
 DrainTimeoutOption = Annotated[
     int | None,

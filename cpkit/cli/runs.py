@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 
 runs_app = new_app(
-    """Show what earlier runs did and how they ended.
+    """Show the history and results of previous runs.
 
-Every command that changes a cluster leaves a run directory on this machine, even if it was killed."""
+Every command that changes a cluster leaves a run directory on this machine, even if the command is killed."""
 )
 RunArgument = Annotated[
-    str, typer.Argument(metavar="[RUN]", help="The run's name, or the beginning of it.", show_default="the newest")
+    str, typer.Argument(metavar="[RUN]", help="Run name, or a prefix of it.", show_default="the latest run")
 ]
 MARKS = {"done": "✓", "failed": "✗", "interrupted": "■", "killed": "✗", "running": "…"}
 
@@ -46,7 +46,9 @@ MARKS = {"done": "✓", "failed": "✗", "interrupted": "■", "killed": "✗", 
 def list_(
     inventory: InventoryOption = "",
     *,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number of runs; 0 for all.")] = 20,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number of runs to list, or 0 for all.")
+    ] = 20,
     output: OutputOption = "table",
 ) -> None:
     """List the runs of a cluster, or of all clusters, newest first."""
@@ -72,7 +74,7 @@ def list_(
     epilog=examples("cpkit runs show", "cpkit runs show 20261124T225607 -i prod", "cpkit runs show -i prod -o json")
 )
 def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: OutputOption = "table") -> None:
-    """Show a run's steps, the API's availability meanwhile, and what went wrong."""
+    """Show a run's steps, its errors, and API availability during the run."""
     from cpkit.history import find_run
 
     record = find_run(run, _cluster_name(inventory))
@@ -91,11 +93,16 @@ def report(
     *,
     file: Annotated[
         Path | None,
-        typer.Option("--file", metavar="FILE", help="The page.", show_default="report.html in the run directory"),
+        typer.Option(
+            "--file",
+            metavar="FILE",
+            help="Path to write the report to.",
+            show_default="report.html in the run directory",
+        ),
     ] = None,
     output: OutputOption = "table",
 ) -> None:
-    """Draw a run as an HTML page: the changes of each node and the API's availability over time."""
+    """Write an HTML report of a run, with a timeline of node changes and API availability."""
     from cpkit.history import find_run
     from cpkit.report import PAGE, write_report
 
@@ -211,9 +218,10 @@ def unlock(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Release the cluster's lock after a run has died.
+    """Release a stale cluster lock left by a run that died.
 
-    Not needed to resume your own run. Make sure that the run is dead: two runs at once can break a cluster.
+    You do not need to unlock to resume your own run. First make sure that the other run is no longer active, because
+    concurrent runs can break a cluster.
     """
     from cpkit.cluster_lock import lock_holders, release_locks
     from cpkit.report import format_time

@@ -105,36 +105,46 @@ def _summary(inventory: str, cluster: "Cluster", options: "UpgradeOptions", done
 EtcdOption = Annotated[
     str,
     typer.Option(
-        "--etcd-version", metavar="VERSION", help="The version of etcd.", show_default="the one for that Kubernetes"
+        "--etcd-version",
+        metavar="VERSION",
+        help="Target etcd version.",
+        show_default="the version that ships with Kubernetes",
     ),
 ]
 ToOption = Annotated[
     str,
     typer.Option(
-        "--to", metavar="VERSION", help="A version, as 1.37.2, or a minor.", show_default="what the inventory asks for"
+        "--to",
+        metavar="VERSION",
+        help="Target Kubernetes version, for example 1.37.2 or 1.37.",
+        show_default="the version in the inventory",
     ),
 ]
 OnlyOption = Annotated[
     list[str] | None,
-    typer.Option("--only", metavar="NODE[,NODE]", help="Upgrade only these control-plane nodes, and no kubelet."),
+    typer.Option(
+        "--only", metavar="NODE[,NODE]", help="Upgrade only these control-plane nodes, and skip all kubelets."
+    ),
 ]
 RollbackSafeOption = Annotated[
-    bool, typer.Option("--rollback-safe", help="Emulate the old minor until finalized; etcd stays as it is.")
+    bool,
+    typer.Option("--rollback-safe", help="Emulate the old minor version until you finalize. etcd is not upgraded."),
 ]
 MaxUnavailableOption = Annotated[
-    int, typer.Option("--max-unavailable", metavar="N", min=1, help="Workers upgraded at once.")
+    int, typer.Option("--max-unavailable", metavar="N", min=1, help="Number of workers to upgrade at a time.")
 ]
 DiscardOption = Annotated[
     bool,
     typer.Option("--discard-changes", help="Discard manual edits to a kubeadm cluster's manifests and kubelet config."),
 ]
-NoBackupOption = Annotated[bool, typer.Option("--no-backup", help="Take no backup first.")]
+NoBackupOption = Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")]
 
 upgrade_app = new_app(
-    """Upgrade a running cluster, one node at a time, with health checks between.
+    """Upgrade a running cluster, one node at a time, with health checks in between.
 
-Kubernetes is upgraded one minor at a time, with etcd; a node that does not come up gets its previous version back. With
-`--rollback-safe` the new version emulates the old one until `finalize`, and `rollback` undoes all of it."""
+Kubernetes is upgraded one minor version at a time, together with etcd. A node that does not become healthy is rolled
+back. With `--rollback-safe`, the new version emulates the old one until you run `finalize`. Until then, `rollback`
+undoes the entire upgrade."""
 )
 
 
@@ -142,7 +152,7 @@ Kubernetes is upgraded one minor at a time, with etcd; a node that does not come
     epilog=examples(
         "cpkit upgrade plan -i prod --to 1.37",
         "cpkit upgrade plan -i prod --to 1.37.2 -o json",
-        note="Exit code: 0 it can begin, 3 it is refused, 4 something is unknown.",
+        note="Exit codes: 0 the upgrade can start, 3 the upgrade is blocked, 4 unknown.",
     )
 )
 def plan(
@@ -155,7 +165,10 @@ def plan(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Show what an upgrade would do on each node, in which order and why, and what prevents it; changes nothing."""
+    """Show the steps of an upgrade and anything that blocks it, without changing anything.
+
+    The plan lists what would change on each node, in which order, and why.
+    """
     from cpkit.operations.upgrade.plan import UpgradeOptions, read_and_plan, with_newer_patch
     from cpkit.output.plans import upgrade_json, upgrade_page
     from cpkit.output.terminal import Terminal
@@ -197,16 +210,17 @@ def rolling(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Upgrade etcd, every API server and the controllers, one node at a time, then each kubelet after a drain.
+    """Upgrade etcd, the API servers, and the controllers one node at a time, then drain nodes and upgrade kubelets.
 
-    First a backup is taken and verified, and the binaries are put on all nodes. A node is touched only while all
-    others are healthy, etcd's leader last. If its new version does not come up, it gets its previous version back, and
-    the run stops. Several minors are upgraded one after the other, each in its own run.
+    cpkit first takes and verifies a backup, and copies the binaries to all nodes. It changes a node only while all
+    other nodes are healthy, and leaves the etcd leader for last. If the new version does not become healthy, cpkit
+    rolls that node back and stops. An upgrade across several minor versions proceeds one minor version at a time, each
+    in its own run.
 
-    The first Ctrl-C stops after the current node. Run the same command again to resume: nothing is done twice. At the
-    end the new versions are written into the inventory.
+    The first Ctrl-C stops the run after the current node. To resume, run the same command again; completed steps are
+    skipped. At the end, cpkit writes the new versions to the inventory.
 
-    In a cluster of kubeadm's, kubeadm itself upgrades each node, between the same checks.
+    In a kubeadm cluster, kubeadm upgrades each node, with the same health checks in between.
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
@@ -238,10 +252,10 @@ def finalize(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Finalize an upgrade that was made with --rollback-safe: the new version stops emulating the old one.
+    """Finalize a --rollback-safe upgrade, so that the new version stops emulating the old one.
 
-    One node at a time, every API server before the controllers; then each node is drained, and its kubelet upgraded.
-    After this, only a backup has the old version.
+    cpkit updates one node at a time: first all API servers, and then the controllers. It then drains each node and
+    upgrades its kubelet. Afterward, you can return to the old version only by restoring a backup.
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
@@ -267,7 +281,9 @@ def rollback(
     *,
     to: Annotated[
         str,
-        typer.Option("--to", metavar="VERSION", help="The version to go back to.", show_default="what ran before"),
+        typer.Option(
+            "--to", metavar="VERSION", help="Kubernetes version to roll back to.", show_default="the previous version"
+        ),
     ] = "",
     etcd: EtcdOption = "",
     max_unavailable: MaxUnavailableOption = 1,
@@ -278,11 +294,13 @@ def rollback(
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Roll an upgrade back on all nodes, one at a time, and keep everything that was written since.
+    """Roll back an upgrade one node at a time, keeping all data written since the upgrade.
 
-    A minor of Kubernetes can be rolled back only if it was upgraded with --rollback-safe and is not finalized; a patch
-    always can. The controllers go first, then every API server, then etcd if its minor changed, by its own downgrade.
-    Run the same command again to resume an interrupted rollback.
+    You can always roll back a patch upgrade. You can roll back a minor upgrade only if it used --rollback-safe and has
+    not been finalized.
+
+    The controllers are rolled back first, and then the API servers. If etcd's minor version changed, it follows last,
+    using etcd's downgrade procedure. To resume an interrupted rollback, run the same command again.
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
