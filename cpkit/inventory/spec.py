@@ -212,46 +212,50 @@ Mirrors = dict[Registry, Annotated[str, Field(pattern=r"^https?://[^/?#@\s\"\\]+
 
 
 class ClusterSpec(BaseModel):
-    """The variables of a cluster; each belongs to the role its prefix names, `cluster_` to all, `backup_` to none."""
+    """Cluster variables. The prefix is the role that uses a variable; all roles use `cluster_`, and none `backup_`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    cluster_name: Annotated[Name, Field(description="Name of the cluster; also the etcd cluster token.")]
+    cluster_name: Annotated[Name, Field(description="Cluster name. Also used in the etcd cluster token.")]
     cluster_endpoint: Annotated[
         str,
         AfterValidator(lambda text: parse_endpoint(text) and text),
-        Field(description="HOST or HOST:PORT every client uses. With load balancers, HOST is the VIP they share."),
+        Field(
+            description="API endpoint for all clients, as HOST or HOST:PORT. With load balancers, HOST is their "
+            "virtual IP (VIP)."
+        ),
     ]
     cluster_layout: Annotated[
         Literal["cpkit", "kubeadm", "kubespray"],
         Field(
-            description="How the control plane runs: as services that cpkit installed, or as kubeadm or kubespray "
-            "runs it, which `cpkit adopt` has found."
+            description="Tool that manages the control plane. `cpkit adopt` sets this for kubeadm and Kubespray "
+            "clusters."
         ),
     ] = "cpkit"
     cluster_kubernetes_version: Annotated[
-        str, Field(validate_default=True, description="Kubernetes version, as 1.36.3.")
+        str, Field(validate_default=True, description="Kubernetes version, for example 1.36.3.")
     ] = ""
     cluster_emulated_version: Annotated[
         str,
         BeforeValidator(minor_text),
         Field(
-            description="Minor that Kubernetes behaves like until an upgrade is finalized; none if empty.",
+            description="Minor version that Kubernetes emulates until an upgrade is finalized. Empty disables "
+            "emulation.",
             examples=["1.35"],
         ),
     ] = ""
     cluster_etcd_version: Annotated[
         str,
         Field(
-            description="etcd version. With auto, the one that comes with the patch of Kubernetes; if empty, the one "
-            "that came with its minor."
+            description="etcd version. `auto` selects the version that ships with the Kubernetes patch release. Empty "
+            "selects the version that first shipped with the Kubernetes minor version."
         ),
     ] = ""
     cluster_external_etcd: Annotated[
         dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
         Field(
-            description="Members of an etcd that is not part of an adopted control plane, with the URLs that they "
-            "advertise to clients. One that is on a node has that node's name.",
+            description="Members of an adopted cluster's external etcd, mapped to their advertised client URLs. A "
+            "member that runs on a node uses that node's name.",
             examples=[{"etcd1": "https://192.0.2.41:2379"}],
         ),
     ] = {}
@@ -259,155 +263,181 @@ class ClusterSpec(BaseModel):
         IPv4Network,
         BeforeValidator(written),
         AfterValidator(lambda network: require_prefix(network, _SERVICE_PREFIXES)),
-        Field(description="Addresses of Services."),
+        Field(description="Service CIDR, from which Services get their cluster IPs."),
     ] = IPv4Network("10.96.0.0/12")
     cluster_pod_cidr: Annotated[
         IPv4Network,
         BeforeValidator(written),
         AfterValidator(lambda network: require_prefix(network, _POD_PREFIXES)),
-        Field(description="Addresses of Pods."),
+        Field(description="Pod CIDR, from which Pods get their IP addresses."),
     ] = IPv4Network("10.244.0.0/16")
     cluster_pod_network: Annotated[
         Literal["flannel", "none"],
-        Field(description="What connects Pods of different nodes: flannel, or none to install another one yourself."),
+        Field(description="CNI plugin for Pod networking. Use `none` to install your own."),
     ] = "flannel"
     cluster_pod_mtu: Annotated[
         int,
         Field(
             ge=576,
             le=65535,
-            description="Largest packet between Pods; VXLAN needs 50 bytes less than the machines' network takes.",
+            description="MTU of the Pod network. Because of VXLAN overhead, it must be at least 50 bytes below the MTU "
+            "of the host network.",
         ),
     ] = 1450
     cluster_network_policy: Annotated[
-        bool, Field(description="Whether NetworkPolicies are enforced, where the Pod network is flannel.")
+        bool, Field(description="Whether to enforce NetworkPolicies. Applies only with flannel.")
     ] = False
     cluster_metrics_server: Annotated[
-        bool, Field(description="Whether metrics-server runs, for kubectl top and autoscaling.")
+        bool, Field(description="Whether to run metrics-server, for `kubectl top` and autoscaling.")
     ] = False
     cluster_metrics_relay: Annotated[
         bool,
-        Field(description="Whether Nodes pass on the metrics of their services to a Prometheus that may read them."),
+        Field(description="Whether nodes relay the metrics of their components to an authorized Prometheus."),
     ] = False
     cluster_timeout_scale: Annotated[
         int,
         Field(
-            ge=1, le=100, description="Multiplies how long cpkit waits for services and nodes. Raise it for slow hosts."
+            ge=1,
+            le=100,
+            description="Multiplier for how long cpkit waits for services and nodes. Increase it for slow hosts.",
         ),
     ] = 1
-    cluster_dns_domain: Annotated[str, AfterValidator(dns_name), Field(description="DNS domain of the cluster.")] = (
+    cluster_dns_domain: Annotated[str, AfterValidator(dns_name), Field(description="Cluster DNS domain.")] = (
         "cluster.local"
     )
     cluster_extra_sans: Annotated[
         tuple[San, ...],
         Field(
-            description="More names and addresses in the API server's certificate.",
+            description="Additional DNS names and IP addresses (SANs) for the API server certificate.",
             examples=[["k8s.example.org", "203.0.113.7"]],
         ),
     ] = ()
     cluster_feature_gates: Annotated[
-        Gates, Field(description="Feature gates of all Kubernetes components.", examples=[{"SomeFeature": True}])
+        Gates, Field(description="Feature gates for all Kubernetes components.", examples=[{"SomeFeature": True}])
     ] = {}
 
     artifacts_source: Annotated[
         str,
         Field(
-            description="Where binaries come from, auto or the mirror (directory, tar or URL) to use instead.",
+            description="Download source for binaries: `auto`, or the directory, tar file, or URL of a mirror or "
+            "bundle.",
             examples=["https://mirror.example.org/kubernetes", "/srv/cpkit-bundle"],
         ),
     ] = "auto"
 
     pki_key_type: Annotated[
-        Literal["ecdsa-p256", "rsa-2048", "rsa-3072", "rsa-4096"], Field(description="Kind of every private key.")
+        Literal["ecdsa-p256", "rsa-2048", "rsa-3072", "rsa-4096"],
+        Field(description="Key algorithm for all private keys."),
     ] = "ecdsa-p256"
-    pki_ca_days: Annotated[int, Field(ge=1, le=36500, description="Lifetime of the three CAs, in days.")] = 3650
+    pki_ca_days: Annotated[
+        int, Field(ge=1, le=36500, description="Validity period of the cluster, etcd, and front-proxy CAs, in days.")
+    ] = 3650
     pki_leaf_days: Annotated[
-        int, Field(ge=1, le=3650, description="Lifetime of the certificates that the CAs issue, in days.")
+        int, Field(ge=1, le=3650, description="Validity period of the certificates that the CAs issue, in days.")
     ] = 365
 
     etcd_data_dir: Annotated[
         str,
-        Field(pattern=r"^(/[\w@+-][\w.@+-]*)+/?$", description="etcd's data directory."),
+        Field(pattern=r"^(/[\w@+-][\w.@+-]*)+/?$", description="etcd data directory."),
         AfterValidator(data_directory),
     ] = "/var/lib/etcd"
     etcd_quota_backend_bytes: Annotated[
-        int, Field(ge=16 << 20, le=16 << 30, description="Size at which etcd refuses writes.")
+        int,
+        Field(
+            ge=16 << 20,
+            le=16 << 30,
+            description="etcd database quota in bytes. etcd rejects writes when the database reaches this size.",
+        ),
     ] = 8 << 30
     etcd_auto_compaction_retention: Annotated[
         str,
         Field(
             pattern=r"^([0-9]+|([0-9]+(\.[0-9]+)?(h|m|s))+)$",
-            description="History etcd keeps (the API server compacts every 5 minutes by itself).",
+            description="How much history etcd's auto-compaction keeps. The API server also compacts every 5 minutes.",
         ),
     ] = "8h"
-    etcd_heartbeat_interval_ms: Annotated[int, Field(ge=10, le=10000, description="Raft heartbeat.")] = 100
+    etcd_heartbeat_interval_ms: Annotated[
+        int, Field(ge=10, le=10000, description="Raft heartbeat interval in milliseconds.")
+    ] = 100
     etcd_election_timeout_ms: Annotated[
-        int, Field(ge=50, le=50000, description="Raft election timeout; at least 5 heartbeats.")
+        int,
+        Field(
+            ge=50,
+            le=50000,
+            description="Raft election timeout in milliseconds. Must be at least 5 times the heartbeat interval.",
+        ),
     ] = 1000
     etcd_extra_args: Annotated[
-        Flags, Field(description="More flags of etcd.", examples=[{"snapshot-count": "20000"}])
+        Flags, Field(description="Additional flags for etcd.", examples=[{"snapshot-count": "20000"}])
     ] = {}
 
     kube_apiserver_extra_args: Annotated[
-        Flags, Field(description="More flags of kube-apiserver.", examples=[{"audit-log-maxage": "90", "v": "3"}])
+        Flags,
+        Field(description="Additional flags for kube-apiserver.", examples=[{"audit-log-maxage": "90", "v": "3"}]),
     ] = {}
     kube_apiserver_audit_policy: Annotated[
         str,
         AfterValidator(audit_policy),
-        Field(description="Audit policy (YAML text) to use instead of cpkit's own."),
+        Field(description="Audit policy, as YAML text. Replaces cpkit's default policy."),
     ] = ""
     kube_apiserver_authentication: Annotated[
         tuple[Annotated[dict[str, Any], AfterValidator(authenticator)], ...],
         AfterValidator(authenticators),
         Field(
-            description="OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes' "
-            "AuthenticationConfiguration.",
+            description="OIDC issuers for user authentication. Each entry has the format of a `jwt` item in a "
+            "Kubernetes AuthenticationConfiguration.",
             examples=[[AUTHENTICATOR]],
         ),
     ] = ()
     kube_apiserver_earlier_issuers: Annotated[
         tuple[Annotated[Line, Field(min_length=1)], ...],
         Field(
-            description="More issuers whose tokens of service accounts are accepted.",
+            description="Additional issuers whose service account tokens are accepted.",
             examples=[["https://kubernetes.default.svc"]],
         ),
     ] = ()
     kube_apiserver_earlier_keys: Annotated[
         tuple[Annotated[str, AfterValidator(public_key)], ...],
         Field(
-            description="More public keys, as PEM text, whose tokens of service accounts are accepted.",
+            description="Additional public keys, in PEM format, for verifying service account tokens.",
             examples=[["{{ lookup('file', inventory_dir ~ '/earlier-sa.pub') }}"]],
         ),
     ] = ()
     kube_controller_manager_extra_args: Annotated[
-        Flags, Field(description="More flags of kube-controller-manager.", examples=[{"node-monitor-period": "2s"}])
+        Flags,
+        Field(description="Additional flags for kube-controller-manager.", examples=[{"node-monitor-period": "2s"}]),
     ] = {}
     kube_scheduler_extra_args: Annotated[
-        Flags, Field(description="More flags of kube-scheduler.", examples=[{"v": "3"}])
+        Flags, Field(description="Additional flags for kube-scheduler.", examples=[{"v": "3"}])
     ] = {}
 
     containerd_provider: Annotated[
         Literal["cpkit", "system"],
-        Field(description="Whose containerd, runc and CNI plugins run: cpkit's, or those of the machine's system."),
+        Field(
+            description="Source of containerd, runc, and the CNI plugins: cpkit's binaries or the distribution's "
+            "packages."
+        ),
     ] = "cpkit"
     containerd_images: Annotated[
         tuple[Annotated[str, AfterValidator(lambda text: str(Image.parse(text)))], ...],
         Field(
-            description="Images that every node has without a registry; they come as the binaries do.",
+            description="Images to preload on every node, so that nodes need no registry for them. They are "
+            "distributed like the binaries.",
             examples=[["registry.example.org/app:1.2"]],
         ),
     ] = ()
     containerd_registry_mirrors: Annotated[
         Mirrors,
         Field(
-            description="Mirrors that images are pulled from, by registry; the registry itself if one does not answer.",
+            description="Mirror URL for each registry. If a mirror is unreachable, containerd falls back to the "
+            "upstream registry.",
             examples=[{"docker.io": "https://mirror.example.org"}],
         ),
     ] = {}
     containerd_registry_cas: Annotated[
         dict[Registry, Annotated[str, AfterValidator(authority)]],
         Field(
-            description="CAs of registries and mirrors, as PEM text, by host.",
+            description="CA certificates for registries and mirrors, in PEM format, keyed by host.",
             examples=[{"registry.example.org": "{{ lookup('file', inventory_dir ~ '/registry-ca.crt') }}"}],
         ),
     ] = {}
@@ -415,7 +445,8 @@ class ClusterSpec(BaseModel):
         dict[Registry, Annotated[dict[str, str], AfterValidator(login)]],
         Field(
             repr=False,
-            description="Logins of registries and mirrors, by host. Encrypt the passwords with ansible-vault.",
+            description="Credentials for registries and mirrors, keyed by host. Encrypt the passwords with Ansible "
+            "Vault.",
             examples=[{"registry.example.org": {"username": "nodes", "password": "{{ x_vaulted_password }}"}}],
         ),
     ] = {}
@@ -423,14 +454,15 @@ class ClusterSpec(BaseModel):
         str,
         Field(
             pattern=r"^(https?://[^\s\"'\\@]+)?$",
-            description="Proxy through which images are pulled; the one that systemd has for all services if empty.",
+            description="HTTP proxy for image pulls. If empty, containerd uses the proxy that systemd sets for all "
+            "services.",
             examples=["http://proxy.example.org:3128"],
         ),
     ] = ""
     containerd_no_proxy: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9.:/*-]+$")], ...],
         Field(
-            description="Names, addresses and networks of registries that are reached without a proxy.",
+            description="Registry host names, IP addresses, and CIDRs that bypass the proxy.",
             examples=[["registry.example.org", ".intra.example.org"]],
         ),
     ] = ()
@@ -439,7 +471,7 @@ class ClusterSpec(BaseModel):
         dict[str, Any],
         AfterValidator(typed_fields),
         Field(
-            description="More settings of the kubelet, as in KubeletConfiguration.",
+            description="Additional kubelet settings, as KubeletConfiguration fields.",
             examples=[{"maxPods": 200, "systemReserved": {"memory": "500Mi"}}],
         ),
     ] = {}
@@ -447,7 +479,7 @@ class ClusterSpec(BaseModel):
         dict[str, Any],
         AfterValidator(typed_fields),
         Field(
-            description="More settings of kube-proxy, as in KubeProxyConfiguration.",
+            description="Additional kube-proxy settings, as KubeProxyConfiguration fields.",
             examples=[{"metricsBindAddress": "0.0.0.0:10249"}],
         ),
     ] = {}
@@ -455,7 +487,7 @@ class ClusterSpec(BaseModel):
     kubeadm_upgrade_args: Annotated[
         tuple[Annotated[str, Field(pattern=r"^--[a-z-]+(=[^\s{}]+)?$")], ...],
         Field(
-            description="More options of `kubeadm upgrade`, where kubeadm runs the control plane.",
+            description="Additional options for `kubeadm upgrade`. Applies only to kubeadm clusters.",
             examples=[["--patches=/etc/kubernetes/patches"]],
         ),
     ] = ()
@@ -464,27 +496,35 @@ class ClusterSpec(BaseModel):
         str,
         Field(
             pattern=r"^[A-Za-z0-9_.:-]{0,15}$",
-            description="Interface that carries the VIP; the one of the node's own address if empty.",
+            description="Network interface for the VIP. If empty, cpkit uses the interface that has the node's "
+            "address.",
         ),
     ] = ""
     load_balancer_vip_prefix: Annotated[int, Field(ge=8, le=32, description="Prefix length of the VIP.")] = 32
     load_balancer_virtual_router_id: Annotated[int, Field(ge=1, le=255, description="VRRP virtual router ID.")] = 51
     load_balancer_algorithm: Annotated[
-        Literal["roundrobin", "leastconn", "source"], Field(description="How HAProxy chooses an API server.")
+        Literal["roundrobin", "leastconn", "source"],
+        Field(description="Algorithm that HAProxy uses to balance connections across API servers."),
     ] = "roundrobin"
     load_balancer_idle_timeout_seconds: Annotated[
         int,
-        Field(ge=60, le=604800, description="Seconds without a byte after which HAProxy ends a connection."),
+        Field(ge=60, le=604800, description="Seconds after which HAProxy closes an idle connection."),
     ] = 14400
     load_balancer_max_connections: Annotated[
-        int, Field(ge=0, le=1000000, description="Connections HAProxy takes at a time; 0 for what its limits allow.")
+        int,
+        Field(
+            ge=0,
+            le=1000000,
+            description="Maximum number of concurrent HAProxy connections. With 0, HAProxy derives it from its "
+            "resource limits.",
+        ),
     ] = 0
 
     backup_store: Annotated[
         str,
         AfterValidator(store_location),
         Field(
-            description="Where backups are kept: an absolute path where cpkit runs, or the URL of a store.",
+            description="Backup location: an absolute path on the machine that runs cpkit, or an SFTP or S3 URL.",
             examples=[
                 "/srv/backups",
                 "sftp://backup@nas.example.org/srv/backups",
@@ -495,28 +535,32 @@ class ClusterSpec(BaseModel):
     backup_recipients: Annotated[
         tuple[Recipient, ...],
         Field(
-            description="Public keys to encrypt backups to (cpkit backup key makes one); any private key is enough.",
+            description="Public keys to encrypt backups to. Any one of the matching private keys can decrypt a backup. "
+            "Generate a key pair with `cpkit backup key`.",
             examples=[["age1c5pxfq5evhgrn70sejxxvskwk52wvwtgdw923sfrvazqeallma3qx7y0p5"]],
         ),
     ] = ()
     backup_signers: Annotated[
         tuple[Signer, ...],
         Field(
-            description="Public keys whose backups are trusted: the cluster's own, which cpkit writes here.",
+            description="Public keys whose backup signatures are trusted. cpkit adds the cluster's own signing key "
+            "here.",
             examples=[["ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAINXCut/65H5VtZellcCcmyxgWQlfJuMvEiztLyO87SuS"]],
         ),
     ] = ()
     backup_keep_last: Annotated[
-        int, Field(ge=0, le=10000, description="How many of the newest backups pruning keeps.")
+        int, Field(ge=0, le=10000, description="Number of most recent backups to keep when pruning.")
     ] = 0
     backup_keep_daily: Annotated[
-        int, Field(ge=0, le=10000, description="Of how many days pruning keeps the newest backup.")
+        int, Field(ge=0, le=10000, description="Number of daily backups (the newest of each day) to keep when pruning.")
     ] = 0
     backup_keep_weekly: Annotated[
-        int, Field(ge=0, le=10000, description="Of how many weeks pruning keeps the newest backup.")
+        int,
+        Field(ge=0, le=10000, description="Number of weekly backups (the newest of each week) to keep when pruning."),
     ] = 0
     backup_keep_monthly: Annotated[
-        int, Field(ge=0, le=10000, description="Of how many months pruning keeps the newest backup.")
+        int,
+        Field(ge=0, le=10000, description="Number of monthly backups (the newest of each month) to keep when pruning."),
     ] = 0
 
     @field_validator("cluster_kubernetes_version")
@@ -652,18 +696,21 @@ class ClusterSpec(BaseModel):
 class ConnectionSpec(BaseModel):
     """The variables of a host that cpkit reads; Ansible's other ones pass unread."""
 
-    ansible_host: Annotated[str, Field(description="Where SSH reaches the machine.")] = ""
+    ansible_host: Annotated[str, Field(description="Host name or IP address for SSH.")] = ""
     node_address: Annotated[
-        str, Field(description="IPv4 address where the other nodes reach it; ansible_host if left out.")
+        str, Field(description="IPv4 address that other nodes use to reach this host. Defaults to ansible_host.")
     ] = ""
-    ansible_port: Annotated[int, Field(ge=1, le=MAX_PORT, description="Port of its SSH server.")] = 22
-    ansible_user: Annotated[str, Field(description="Who logs in; has sudo, unless it is root.")] = ""
+    ansible_port: Annotated[int, Field(ge=1, le=MAX_PORT, description="SSH port.")] = 22
+    ansible_user: Annotated[str, Field(description="SSH user. Must be root or have sudo access.")] = ""
     ansible_ssh_private_key_file: Annotated[
         str,
-        Field(description="Private key to log in with, and no other; left out, the SSH agent's and ~/.ssh's."),
+        Field(
+            description="SSH private key file. If set, no other key is tried. By default, SSH uses the agent and the "
+            "keys in ~/.ssh."
+        ),
     ] = ""
     ansible_ssh_common_args: Annotated[
-        str, Field(description="Options of ssh. None of them accepts a machine whose host key is not known.")
+        str, Field(description="Additional ssh options. No option makes cpkit accept an unknown host key.")
     ] = ""
     ansible_become: Annotated[bool, Field(description="Whether to use sudo.")] = True
     ansible_ssh_args: str = ""
@@ -709,7 +756,7 @@ def variables_schema() -> dict[str, Any]:
 
 def hosts_schema() -> dict[str, Any]:
     """The schema of hosts.yml."""
-    return {"$schema": DRAFT, "title": "Machines of a cpkit cluster", **HOSTS_FILE.json_schema(), "required": ["all"]}
+    return {"$schema": DRAFT, "title": "Hosts of a cpkit cluster", **HOSTS_FILE.json_schema(), "required": ["all"]}
 
 
 def _connection() -> dict[str, Any]:

@@ -28,7 +28,7 @@ from cpkit.versions import AUTO, version_table
 
 WIDTH = 100
 _TITLES = {
-    "cluster": "The cluster",
+    "cluster": "Cluster",
     "artifacts": "Binaries",
     "pki": "Keys and certificates",
     "etcd": "etcd",
@@ -38,7 +38,7 @@ _TITLES = {
     "containerd": "containerd",
     "kubelet": "Kubelets",
     "kube_proxy": "kube-proxy",
-    "kubeadm": "Clusters of kubeadm's",
+    "kubeadm": "kubeadm clusters",
     "load_balancer": "Load balancers",
     "backup": "Backups",
 }
@@ -61,21 +61,22 @@ def hosts_yml(
     """The text of hosts.yml; `inside` has the addresses for other nodes, where SSH needs another one."""
     return f"""\
 # yaml-language-server: $schema=.schema/hosts.json
-# The machines of the cluster {scalar(name)}; their variables are in group_vars/all.yml.
+# Hosts of the cluster {scalar(name)}. Cluster variables are in group_vars/all.yml.
 #
 # ansible_host: {CONNECTION["ansible_host"]}
 # node_address: {CONNECTION["node_address"]}
 ---
 all:
   children:
-    # 1, 3, 5 or 7 machines; none is special, and their order has no meaning.
+    # Use 1, 3, 5, or 7 hosts. All are equal, and their order does not matter.
     control_plane:
 {_hosts(control_plane, inside)}
-    # The machines that share the endpoint's address, two for high availability.
-    # With none, `hosts: {{}}`, the endpoint is a load balancer of yours.
+    # These hosts share the endpoint's virtual IP (VIP). Use two for high availability.
+    # To use your own load balancer as the endpoint, set `hosts: {{}}`.
     load_balancer:
 {_hosts(load_balancers, inside)}
-    # The machines that run most Pods. With none, Pods need to tolerate the taint of several control-plane nodes.
+    # Workers run your workloads. Without workers, Pods must tolerate the control-plane taint,
+    # unless the cluster has only one node.
     worker:
 {_hosts(workers, inside)}
 """
@@ -86,8 +87,9 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
     parts = [
         f"""\
 # yaml-language-server: $schema=../.schema/variables.json
-# Variables of the cluster {scalar(name)}. What is commented out shows its default (under SSH, an example).
-# Names of your own begin with x_ or ansible_; any other unknown name is refused.
+# Variables of the cluster {scalar(name)}. Commented-out variables show their defaults,
+# except in the SSH section, where they are examples.
+# Start the names of your own variables with x_ or ansible_. Other unknown names are rejected.
 ---""",
         "# --- SSH ---",
         *(_variable(variable, CONNECTION[variable], values, default) for variable, default in _SUGGESTIONS.items()),
@@ -99,7 +101,7 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
         if (section := _section(variable)) != title:
             title = section
             parts.append(f"# --- {_TITLES.get(title, title)} ---")
-        examples = [f"# For example: {scalar(example)}" for example in schema.get("examples", [])]
+        examples = [f"# Example: {scalar(example)}" for example in schema.get("examples", [])]
         parts.append(_variable(variable, _meaning(schema), values, schema.get("default"), examples))
     return "\n\n".join(parts).replace("---\n\n# --- SSH", "---\n# --- SSH") + "\n"
 
@@ -164,9 +166,9 @@ def _section(variable: str) -> str:
 def _meaning(schema: Mapping[str, Any]) -> str:
     said = [schema["description"]]
     if "enum" in schema:
-        said.append(f"One of {', '.join(schema['enum'])}.")
+        said.append(f"Allowed values: {', '.join(schema['enum'])}.")
     if "minimum" in schema:
-        said.append(f"{schema['minimum']} to {schema['maximum']}.")
+        said.append(f"Range: {schema['minimum']} to {schema['maximum']}.")
     return " ".join(said)
 
 

@@ -1,24 +1,25 @@
 # yaml-language-server: $schema=.schema/hosts.json
-# The machines of the cluster example; their variables are in group_vars/all.yml.
+# Hosts of the cluster example. Cluster variables are in group_vars/all.yml.
 #
-# ansible_host: Where SSH reaches the machine.
-# node_address: IPv4 address where the other nodes reach it; ansible_host if left out.
+# ansible_host: Host name or IP address for SSH.
+# node_address: IPv4 address that other nodes use to reach this host. Defaults to ansible_host.
 ---
 all:
   children:
-    # 1, 3, 5 or 7 machines; none is special, and their order has no meaning.
+    # Use 1, 3, 5, or 7 hosts. All are equal, and their order does not matter.
     control_plane:
       hosts:
         cp1: {ansible_host: 192.0.2.11}
         cp2: {ansible_host: 192.0.2.12}
         cp3: {ansible_host: 192.0.2.13}
-    # The machines that share the endpoint's address, two for high availability.
-    # With none, `hosts: {}`, the endpoint is a load balancer of yours.
+    # These hosts share the endpoint's virtual IP (VIP). Use two for high availability.
+    # To use your own load balancer as the endpoint, set `hosts: {}`.
     load_balancer:
       hosts:
         lb1: {ansible_host: 192.0.2.21}
         lb2: {ansible_host: 192.0.2.22}
-    # The machines that run most Pods. With none, Pods need to tolerate the taint of several control-plane nodes.
+    # Workers run your workloads. Without workers, Pods must tolerate the control-plane taint,
+    # unless the cluster has only one node.
     worker:
       hosts:
         wk1: {ansible_host: 192.0.2.31}

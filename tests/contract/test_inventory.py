@@ -10,6 +10,7 @@ import pytest
 
 from cpkit.errors import Exit, UsageError
 from cpkit.inventory.load import InvalidInventory, load_inventory
+from cpkit.inventory.spec import ClusterSpec
 from tests.unit.cases import cases
 
 if TYPE_CHECKING:
@@ -93,7 +94,8 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         group_vars__control_plane="etcd_data_dir: var\n",
     )
     missing, *others = problems(where)
-    assert missing.startswith("group_vars/all.yml: cluster_endpoint is missing: HOST or HOST:PORT every client uses.")
+    assert missing.startswith("group_vars/all.yml: cluster_endpoint is missing: ")
+    assert ClusterSpec.model_fields["cluster_endpoint"].description in missing
     assert others == [
         "group_vars/all.yml:2: unknown variable 'cluster_endpiont'; did you mean 'cluster_endpoint'?",
         "group_vars/all.yml:3: pki_key_type: 'dsa' is not one of ecdsa-p256, rsa-2048, rsa-3072, rsa-4096",

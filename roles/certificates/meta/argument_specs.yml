@@ -1,40 +1,44 @@
 ---
 argument_specs:
   main:
-    short_description: Renew certificates of a running control-plane node
+    short_description: Renew certificates on a running node
     options: &options
       certificates_renew:
         type: str
         default: due
         choices: [due, all]
-        description: Which certificates are renewed. Those that do not match the inventory are always due.
+        description: Which certificates to renew. Certificates that do not match the inventory are always due.
       certificates_days:
         type: int
         default: 0
-        description: Certificates that expire within this number of days are due. 0 for 90 days, or a third of their life if less.
+        description: >-
+          Certificates that expire within this many days are due. 0 means 90 days, or a third of the certificate's
+          lifetime if that is less.
       certificates_only:
         type: list
         elements: str
         default: []
-        description: Renew only these, as etcd/server or admin.conf.
+        description: Renew only these certificates, for example etcd/server or admin.conf.
       certificates_target:
         type: dict
         default: {}
-        description: Node and name to the fingerprint of the certificate to replace. Only these are renewed.
+        description: Fingerprints of the certificates to replace, keyed by node and certificate name. Only these are renewed.
       certificates_signed:
         type: dict
         default: {}
-        description: Node and name to a certificate that another CA signed, as PEM. Only these are installed.
+        description: >-
+          Certificates signed by an external CA, in PEM format, keyed by node and certificate name. Only these are
+          installed.
       certificates_requested:
         type: dict
         default: {}
-        description: Node to the names that another CA is to sign; for request.yml.
+        description: Names of the certificates for an external CA to sign, keyed by node. Used by request.yml.
       certificates_answered:
         type: dict
         default: {}
-        description: Node to the files of requests that are done; for remove_requests.yml.
+        description: Files of completed signing requests, keyed by node. Used by remove_requests.yml.
   request:
-    short_description: Create keys and signing requests for another CA; nothing in use changes
+    short_description: Create keys and signing requests for an external CA, without changing anything in use
     options: *options
   remove_requests:
     short_description: Remove signing requests whose certificates are installed

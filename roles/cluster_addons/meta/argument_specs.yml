@@ -1,11 +1,11 @@
 ---
 argument_specs:
   main:
-    short_description: Objects that every cluster needs in its API - the rights of nodes, and DNS
+    short_description: Apply the API objects that every cluster needs, such as node RBAC and DNS
     options: &options
       cluster_dns_domain:
         type: str
-        description: DNS domain of the cluster.
+        description: Cluster DNS domain.
   nodes:
-    short_description: Label the Nodes of the control plane
+    short_description: Label the control-plane nodes
     options: *options

@@ -1,41 +1,44 @@
 ---
 argument_specs:
   main:
-    short_description: containerd with runc and network plugins, its registries, and the images that every node has
+    short_description: Install containerd, runc, and the CNI plugins, configure registries, and preload images
     options:
       containerd_provider:
         type: str
         default: cpkit
         choices: [cpkit, system]
-        description: "Whose containerd, runc and CNI plugins run: cpkit's, or those of the machine's system."
+        description: >-
+          Source of containerd, runc, and the CNI plugins: cpkit's binaries or the distribution's packages.
       containerd_images:
         type: list
         elements: str
         default: []
-        description: Images that every node has without a registry; they come as the binaries do.
+        description: >-
+          Images to preload on every node, so that nodes need no registry for them. They are distributed like the
+          binaries.
       containerd_registry_mirrors:
         type: dict
         default: {}
-        description: Mirrors that images are pulled from, by registry; the registry itself if one does not answer.
+        description: Mirror URL for each registry. If a mirror is unreachable, containerd falls back to the upstream registry.
       containerd_registry_cas:
         type: dict
         default: {}
-        description: CAs of registries and mirrors, as PEM text, by host.
+        description: CA certificates for registries and mirrors, in PEM format, keyed by host.
       containerd_registry_logins:
         type: dict
         default: {}
-        description: Logins of registries and mirrors, by host. Encrypt the passwords with ansible-vault.
+        description: Credentials for registries and mirrors, keyed by host. Encrypt the passwords with Ansible Vault.
       containerd_http_proxy:
         type: str
         default: ""
-        description: Proxy through which images are pulled; the one that systemd has for all services if empty.
+        description: HTTP proxy for image pulls. If empty, containerd uses the proxy that systemd sets for all services.
       containerd_no_proxy:
         type: list
         elements: str
         default: []
-        description: Names, addresses and networks of registries that are reached without a proxy.
+        description: Registry host names, IP addresses, and CIDRs that bypass the proxy.
       cluster_pod_network:
         type: str
         default: flannel
         choices: [flannel, none]
-        description: "What connects Pods of different nodes: flannel, or none to install another one yourself."
+        description: CNI plugin for Pod networking. Use `none` to install your own.

@@ -1,9 +1,11 @@
 ---
 argument_specs:
   main:
-    short_description: Install an encryption configuration, which a running API server reloads
+    short_description: Install an encryption configuration, which the running API server reloads
     options:
       encryption_keys_descriptor:
         type: int
         required: true
-        description: An inherited descriptor that leads to the configuration; it is in no variable, argument or file.
+        description: >-
+          Inherited file descriptor for the encryption configuration. It never appears in a variable, an argument, or a
+          file.

@@ -1,41 +1,43 @@
 ---
 argument_specs:
   main:
-    short_description: kube-apiserver as a systemd service, hardened and draining itself when it stops
+    short_description: Run kube-apiserver as a hardened systemd service with graceful shutdown
     options:
       kube_apiserver_extra_args:
         type: dict
         default: {}
-        description: More flags of kube-apiserver.
+        description: Additional flags for kube-apiserver.
       kube_apiserver_audit_policy:
         type: str
         default: ""
-        description: Audit policy (YAML text) to use instead of cpkit's own.
+        description: Audit policy, as YAML text. Replaces cpkit's default policy.
       kube_apiserver_authentication:
         type: list
         elements: dict
         default: []
-        description: OIDC issuers whose tokens log people in, each as under `jwt` in Kubernetes' AuthenticationConfiguration.
+        description: >-
+          OIDC issuers for user authentication. Each entry has the format of a `jwt` item in a Kubernetes
+          AuthenticationConfiguration.
       kube_apiserver_earlier_issuers:
         type: list
         elements: str
         default: []
-        description: More issuers whose tokens of service accounts are accepted.
+        description: Additional issuers whose service account tokens are accepted.
       kube_apiserver_earlier_keys:
         type: list
         elements: str
         default: []
-        description: More public keys, as PEM text, whose tokens of service accounts are accepted.
+        description: Additional public keys, in PEM format, for verifying service account tokens.
       cluster_service_cidr:
         type: str
-        description: Addresses of Services.
+        description: Service CIDR, from which Services get their cluster IPs.
       cluster_dns_domain:
         type: str
-        description: DNS domain of the cluster.
+        description: Cluster DNS domain.
       cluster_emulated_version:
         type: str
         default: ""
-        description: Minor that the component behaves like until an upgrade is finalized; none if empty.
+        description: Minor version that Kubernetes emulates until an upgrade is finalized. Empty disables emulation.
       cluster_feature_gates:
         type: dict
-        description: Feature gates of all Kubernetes components.
+        description: Feature gates for all Kubernetes components.

@@ -1,16 +1,16 @@
 ---
 argument_specs:
   main:
-    short_description: kube-controller-manager as a systemd service that talks to its own node's API server
+    short_description: Run kube-controller-manager as a systemd service that uses the local API server
     options:
       kube_controller_manager_extra_args:
         type: dict
         default: {}
-        description: More flags of kube-controller-manager.
+        description: Additional flags for kube-controller-manager.
       cluster_emulated_version:
         type: str
         default: ""
-        description: Minor that the component behaves like until an upgrade is finalized; none if empty.
+        description: Minor version that Kubernetes emulates until an upgrade is finalized. Empty disables emulation.
       cluster_feature_gates:
         type: dict
-        description: Feature gates of all Kubernetes components.
+        description: Feature gates for all Kubernetes components.

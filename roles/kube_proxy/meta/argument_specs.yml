@@ -1,15 +1,15 @@
 ---
 argument_specs:
   main:
-    short_description: kube-proxy as a systemd service, with nftables
+    short_description: Run kube-proxy as a systemd service in nftables mode
     options:
       kube_proxy_config:
         type: dict
         default: {}
-        description: More settings of kube-proxy, as in KubeProxyConfiguration.
+        description: Additional kube-proxy settings, as KubeProxyConfiguration fields.
       cluster_pod_cidr:
         type: str
-        description: Addresses of Pods.
+        description: Pod CIDR, from which Pods get their IP addresses.
       cluster_feature_gates:
         type: dict
-        description: Feature gates of all Kubernetes components.
+        description: Feature gates for all Kubernetes components.

@@ -1,19 +1,19 @@
 ---
 argument_specs:
   main:
-    short_description: Kubernetes' programs on a node of a kubeadm cluster, as the node has them, from packages or as files
+    short_description: Update the Kubernetes binaries on a kubeadm node, as packages or files to match how they were installed
     options: &options
       kubeadm_upgrade_args:
         type: list
         elements: str
         default: []
-        description: More options of `kubeadm upgrade`, where kubeadm runs the control plane.
+        description: Additional options for `kubeadm upgrade`. Applies only to kubeadm clusters.
   prepare:
-    short_description: Have the new programs at hand; nothing in use changes
+    short_description: Stage the new binaries, without changing anything in use
     options: *options
   control_plane:
-    short_description: Have kubeadm upgrade the control plane of a node
+    short_description: Upgrade a node's control plane with kubeadm
     options: *options
   kubelet:
-    short_description: The kubelet with kubectl, and its configuration as kubeadm has it
+    short_description: Upgrade the kubelet and kubectl, and update the kubelet configuration with kubeadm
     options: *options

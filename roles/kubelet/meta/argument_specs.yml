@@ -1,15 +1,15 @@
 ---
 argument_specs:
   main:
-    short_description: The kubelet as a systemd service, with a certificate that cpkit signs
+    short_description: Run the kubelet as a systemd service, with a certificate that cpkit signs
     options:
       kubelet_config:
         type: dict
         default: {}
-        description: More settings of the kubelet, as in KubeletConfiguration.
+        description: Additional kubelet settings, as KubeletConfiguration fields.
       cluster_dns_domain:
         type: str
-        description: DNS domain of the cluster.
+        description: Cluster DNS domain.
       cluster_feature_gates:
         type: dict
-        description: Feature gates of all Kubernetes components.
+        description: Feature gates for all Kubernetes components.

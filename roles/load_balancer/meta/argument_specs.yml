@@ -1,12 +1,12 @@
 ---
 argument_specs:
   main:
-    short_description: HAProxy in front of the API servers, and keepalived that moves the VIP between balancers
+    short_description: Run HAProxy in front of the API servers, and keepalived to move the VIP between load balancers
     options: &options
       load_balancer_interface:
         type: str
         default: ""
-        description: Interface that carries the VIP; the one of the node's own address if empty.
+        description: Network interface for the VIP. If empty, cpkit uses the interface that has the node's address.
       load_balancer_vip_prefix:
         type: int
         default: 32
@@ -19,19 +19,19 @@ argument_specs:
         type: str
         default: roundrobin
         choices: [roundrobin, leastconn, source]
-        description: How HAProxy chooses an API server.
+        description: Algorithm that HAProxy uses to balance connections across API servers.
       load_balancer_idle_timeout_seconds:
         type: int
         default: 14400
-        description: Seconds without a byte after which HAProxy ends a connection.
+        description: Seconds after which HAProxy closes an idle connection.
       load_balancer_max_connections:
         type: int
         default: 0
-        description: Connections HAProxy takes at a time; 0 for what its limits allow.
+        description: Maximum number of concurrent HAProxy connections. With 0, HAProxy derives it from its resource limits.
       cluster_endpoint:
         type: str
         required: true
-        description: HOST or HOST:PORT every client uses. With load balancers, HOST is the VIP they share.
+        description: API endpoint for all clients, as HOST or HOST:PORT. With load balancers, HOST is their virtual IP (VIP).
   authority:
-    short_description: Change the CAs that HAProxy checks the API servers against
+    short_description: Update the CAs that HAProxy uses to verify the API servers
     options: *options

@@ -1,24 +1,24 @@
 ---
 argument_specs:
   main:
-    short_description: Take the cluster's lock on a control-plane node, and read what the node holds
+    short_description: Acquire the cluster lock on a control-plane node, and read the node's state
     options: &options
       lock_owner:
         type: str
-        description: Who takes the lock, as shown to others. The same owner may take it again after an interrupted run.
+        description: Lock owner, as shown to other users. The same owner can acquire the lock again after an interrupted run.
       lock_paths:
         type: list
         elements: str
         default: []
-        description: Files whose contents other roles need.
+        description: Files to read for other roles.
       lock_during_restore:
         type: bool
         default: false
-        description: Whether the run is part of a restore, during which nothing else may change the node.
+        description: Whether this run is part of a restore. No other run may change a node during a restore.
       lock_kubeadm:
         type: bool
         default: false
-        description: Whether what follows works as well where kubeadm runs the control plane.
+        description: Whether the rest of the play supports kubeadm clusters.
   release:
-    short_description: Release the cluster's lock
+    short_description: Release the cluster lock
     options: *options

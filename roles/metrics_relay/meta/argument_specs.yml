@@ -1,9 +1,9 @@
 ---
 argument_specs:
   main:
-    short_description: The metrics that services have on the loopback, for those whom the API allows to read them
+    short_description: Relay loopback-only component metrics to clients that the API server authorizes
     options:
       cluster_metrics_relay:
         type: bool
         default: false
-        description: Whether Nodes pass on the metrics of their services to a Prometheus that may read them.
+        description: Whether nodes relay the metrics of their components to an authorized Prometheus.

@@ -1,9 +1,9 @@
 ---
 argument_specs:
   main:
-    short_description: NetworkPolicies as rules of nftables, kept up to date by a systemd service
+    short_description: Enforce NetworkPolicies with nftables rules that a systemd service keeps up to date
     options:
       cluster_network_policy:
         type: bool
         default: false
-        description: Whether NetworkPolicies are enforced, where the Pod network is flannel.
+        description: Whether to enforce NetworkPolicies. Applies only with flannel.

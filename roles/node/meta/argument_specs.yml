@@ -1,21 +1,21 @@
 ---
 argument_specs:
   main:
-    short_description: What every machine of a cluster needs before anything runs on it
+    short_description: Prepare a host before any cluster component runs on it
     options:
       node_address:
         type: str
         required: true
-        description: Address at which the other nodes reach this one.
+        description: IPv4 address that other nodes use to reach this host.
       cluster_name:
         type: str
         required: true
-        description: Name of the cluster, recorded on the machine.
+        description: Cluster name, which is recorded on the host.
   packages:
-    short_description: Install packages of the distribution
+    short_description: Install distribution packages
     options:
       node_packages:
         type: list
         elements: str
         required: true
-        description: Names of packages.
+        description: Packages to install.

@@ -1,12 +1,12 @@
 ---
 argument_specs:
   main:
-    short_description: Let cpkit's operator log in, with a user and a key of its own
+    short_description: Give the cpkit operator SSH access with a dedicated user and key
     options:
       operator_user_key:
         type: str
         required: true
-        description: The public half of its SSH key.
+        description: The operator's SSH public key.
   absent:
-    short_description: Remove that user, and what it could do
+    short_description: Remove the operator's user and its privileges
     options: {}

@@ -1,17 +1,19 @@
 ---
 argument_specs:
   main:
-    short_description: flannel as a systemd service, unless another Pod network is installed by its own means
+    short_description: Run flannel as a systemd service, unless you install your own CNI plugin
     options:
       cluster_pod_network:
         type: str
         default: flannel
         choices: [flannel, none]
-        description: "What connects Pods of different nodes: flannel, or none to install another one yourself."
+        description: CNI plugin for Pod networking. Use `none` to install your own.
       cluster_pod_mtu:
         type: int
         default: 1450
-        description: Largest packet between Pods; VXLAN needs 50 bytes less than the machines' network takes.
+        description: >-
+          MTU of the Pod network. Because of VXLAN overhead, it must be at least 50 bytes below the MTU of the host
+          network.
       cluster_pod_cidr:
         type: str
-        description: Addresses of Pods.
+        description: Pod CIDR, from which Pods get their IP addresses.

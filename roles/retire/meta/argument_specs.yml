@@ -1,20 +1,20 @@
 ---
 argument_specs:
   main:
-    short_description: Take a machine out of the cluster; nothing is deleted
+    short_description: Remove a host from the cluster without deleting its data
     options: &options
       retire_etcd_data_dir:
         type: str
-        description: etcd's data directory.
+        description: etcd data directory.
   pods:
-    short_description: Stop the kubelet and every container, and unmount their volumes
+    short_description: Stop the kubelet and all containers, and unmount their volumes
     options: *options
   serving:
-    short_description: Stop what serves the API, and leave etcd
+    short_description: Stop the controllers and the API server, and leave etcd running
     options: *options
   timers:
-    short_description: Stop the timers that cpkit's first release renews certificates and takes backups with
+    short_description: Stop the certificate and backup timers that cpkit's first release installed
     options: *options
   data:
-    short_description: Stop etcd, and make room for data of a new member
+    short_description: Stop etcd, and move its data aside for a new member
     options: *options
