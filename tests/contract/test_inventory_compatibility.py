@@ -91,8 +91,10 @@ def test_an_overridden_setting_is_a_warning(inventory, line):
 
 
 @pytest.mark.parametrize("arguments", ["-tt -S /nowhere/socket", "-o RequestTTY=force"])
-def test_plain_ansible_pipelines_whatever_the_inventory_says(server, tmp_path, arguments):
+def test_plain_ansible_pipelines_whatever_the_user_has_set(server, tmp_path, monkeypatch, arguments):
     server.node()  # pins its key
+    monkeypatch.setenv("ANSIBLE_PIPELINING", "false")
+    monkeypatch.setenv("ANSIBLE_KEEP_REMOTE_FILES", "true")
     off = dict.fromkeys(("ansible_pipelining", "ansible_ssh_pipelining"), False) if "-tt" in arguments else {}
     write(tmp_path, {"host_vars/cp1.yml": json.dumps(off)})
     arguments += f" -o UserKnownHostsFile={server.root}/known_hosts"

@@ -14,9 +14,11 @@ description:
 from functools import cache
 from typing import Any
 
+from ansible import constants
 from ansible.errors import AnsibleError
 from ansible.inventory.host import Host
 from ansible.plugins.vars import BaseVarsPlugin
+from ansible.utils.display import Display
 
 try:
     from cpkit.errors import CpkitError
@@ -34,6 +36,13 @@ def ssh_variables(hosts_file: str, name: str) -> dict[str, str | bool]:
     return ansible_variables(node.ssh)
 
 
+def keep_no_remote_files() -> None:
+    """Override the one setting that turns pipelining off and has no variable."""
+    if constants.DEFAULT_KEEP_REMOTE_FILES:
+        Display().warning("ANSIBLE_KEEP_REMOTE_FILES is ignored, because it would leave keys in files on the nodes")
+        constants.DEFAULT_KEEP_REMOTE_FILES = False
+
+
 class VarsModule(BaseVarsPlugin):
     REQUIRES_ENABLED = True  # by the settings, which put it after the plugin that reads host_vars
     is_stateless = True
@@ -45,6 +54,7 @@ class VarsModule(BaseVarsPlugin):
         for host in entities if not is_reading(loader) else ():
             if not isinstance(host, Host) or not {group.name for group in host.get_groups()} & {*ROLES}:
                 continue
+            keep_no_remote_files()
             try:
                 file = host.vars["inventory_file"]
                 found |= role_variables(file)[host.name] | ssh_variables(file, host.name)
