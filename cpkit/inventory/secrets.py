@@ -22,6 +22,7 @@ _EMBEDDED = re.compile(
     rf"(?i)(https?://)[^/\s]+(?=@)|((?:{_SENSITIVE}|[?&]key)=|proxy-?auth[ =]|sshpass -p ?)(?:'[^']*'|[^\s&]+)"
     r"|(?<=')[^\s'/:@]+:[^\s'/@]+(?=@(?!sha\d+:))"  # 'user:password@host', as an error quotes it
 )
+_REFERENCE = re.compile(r"""(\w+)(?=((?:\.\w+|\[['"][\w-]+['"]\])*))""")  # a name, and the keys after it
 _URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
 
 
@@ -64,11 +65,22 @@ def sources(variables: Mapping[str, Any], name: str) -> Iterator[tuple[Any, bool
             pending += [(item, secret) for item in value]
         elif is_trusted_as_template(value) and may_be_template(value):
             secret = secret or bool(_EMBEDDED.search(value) or _URL_LOGIN.search(value))
-            used = [word for word in re.findall(r"\w+", value) if word in variables]
-            pending += [(variables[word], secret or is_secret(word)) for word in used]
+            pending += [(used, secret or is_secret(key)) for key, used in _references(value, variables)]
             yield value, secret
         elif not isinstance(value, Mapping):  # hostvars would evaluate every variable of every host
             yield value, secret
+
+
+def _references(template: str, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The names and values of the variables in a template; for `a.b` and `a['b']`, only that entry of the mapping."""
+    for name, route in _REFERENCE.findall(template):
+        if name in variables:
+            names, value = [name], variables[name]
+            for key in re.findall(r"[\w-]+", route):
+                if not isinstance(value, dict) or key not in value:
+                    break
+                names, value = [*names, key], value[key]
+            yield next(filter(is_secret, names), name), value
 
 
 def altered_secrets(variables: Mapping[str, Any], name: str) -> Iterator[str]:

@@ -153,7 +153,7 @@ def parse_endpoint(text: str) -> tuple[str, int]:
 def store_location(text: str) -> str:
     """Where backups are kept: an absolute path, or the URL of a store; empty for nowhere."""
     # urlsplit misses a password with a slash, as AWS keys have, and quotes one with brackets in its error.
-    if re.match(r"\w+://[^/?]*:(?!\d+/).+@", text) or (parts := urlsplit(text)).password:
+    if re.match(r"\w+://(?![^/:]*@[^/:]*:/)[^/?[]*:(?!\d+/).+@", text) or (parts := urlsplit(text)).password:
         raise ValueError("must hold no password: SSH keys and the usual settings of AWS are used")
     if parts.scheme in ("", "file"):
         if text and (parts.netloc or not parts.path.startswith(("/", "~"))):

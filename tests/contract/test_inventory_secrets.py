@@ -75,6 +75,7 @@ def test_a_password_that_looks_like_a_template_is_refused_unseen(show, place):
         "containerd_images: ['me:hunter2@example.org/app:1']",
         "backup_store: s3://AKIA:hunter2/hunter3@backups",
         "backup_store: sftp://me:a[hunter2]@nas.example.org/srv",
+        "backup_store: sftp://me@example.org:hunter2/hunter3@nas.example.org/srv",
         'x_any: "a{%hunter2"\ncluster_dns_domain: "{{ x_any }}"',
         "containerd_registry_logins: {example.org: {username: me, password: a,hunter2}}",
         "containerd_registry_logins: {example.org: {username: me, password:hunter2}}",
@@ -143,6 +144,18 @@ def test_templates_and_escapes_give_the_intended_password(inventory, monkeypatch
     write(folder, {"group_vars/all.yml": operator_inventory(cluster, {"cp1": ""})["all.yml"]})
     for spec in (cluster.spec, load_inventory(folder).spec):
         assert spec.containerd_registry_logins["example.org"]["password"] == password
+
+
+@pytest.mark.parametrize("reference", ["x_all.nodes.KEY", "x_all['nodes']['KEY']", "hostvars.cp1.x_all.nodes.KEY"])
+def test_only_the_entry_that_a_template_uses_is_checked(show, reference):
+    variables = f'x_all: {{nodes: {{good: plain, bad: "a{{#b#}}hunter2"}}}}\n{LOGIN}"{{{{ {reference} }}}}"'
+    assert show(variables.replace("KEY", "good"))[0] == 0
+    assert show(variables.replace("KEY", "bad"))[0] == 2
+
+
+@pytest.mark.parametrize("store", ["sftp://me@nas.example.org:/volume1/@backup", "sftp://[2001:db8::1]/srv/@backup"])
+def test_an_at_sign_in_a_path_is_not_taken_for_a_password(inventory, store):
+    assert load_inventory(inventory(f"backup_store: {store}")).spec.backup_store == store
 
 
 def test_an_undefined_variable_in_a_password_is_named(show):
