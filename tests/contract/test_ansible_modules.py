@@ -236,12 +236,27 @@ def test_missing_binaries_are_requested_and_nothing_is_changed(node: Binaries) -
 
 def test_an_interrupted_transfer_is_repeated_and_a_complete_one_is_not(node: Binaries) -> None:
     whole, cut = node.entry("etcd", b"server"), node.entry("etcdctl", b"client")
-    node.send(whole, b"server")
-    node.send(cut, b"cli")
+    paths = node(whole, cut).values["missing"]
+    Path(paths[whole["sha256"]]).write_bytes(b"server")
+    Path(paths[cut["sha256"]]).write_bytes(b"cli")
     assert [*node(whole, cut).values["missing"]] == [cut["sha256"]]
-    node.send(cut, b"client")
+    Path(paths[cut["sha256"]]).write_bytes(b"client")
     assert node(whole, cut).changed
     assert sorted(path.name for path in node.root.iterdir()) == ["etcd", "verified.json"]
+
+
+def test_binaries_staged_for_another_version_are_deleted_to_make_room(node: Binaries) -> None:
+    node.send(node.entry("etcd", b"abandoned", version="3.6.15"), b"abandoned")
+    assert node(node.entry("etcd", b"program")).values["missing"]
+    assert not [*(node.root / ".incoming").iterdir()]
+
+
+def test_all_binaries_are_sent_again_after_a_power_cut_has_damaged_them(node: Binaries) -> None:
+    entries = node.entry("etcd", b"server"), node.entry("etcdctl", b"client")
+    for path in node(*entries).values["missing"].values():
+        Path(path).write_bytes(bytes(6))
+    assert node(*entries).problem
+    assert len(node(*entries).values["missing"]) == 2
 
 
 def test_nothing_is_requested_that_the_disk_cannot_hold(node: Binaries) -> None:
@@ -340,8 +355,8 @@ def test_binaries_can_be_installed_without_being_selected(node: Binaries) -> Non
     tool = node.entry("kubectl", b"tool", component="kubectl", version="1.37.2")
     node.send(old, b"o")
     node(old)
-    node.send(new, b"n")
-    node.send(tool, b"tool")
+    for path, content in zip(node(new, tool).values["missing"].values(), (b"n", b"tool"), strict=True):
+        Path(path).write_bytes(content)
     assert node(new, tool, select=[]).changed
     assert (node.root / "etcd/3.7.3/etcd").read_bytes() == b"n"
     assert (node.root / "etcd/current").readlink() == Path("3.6.16")

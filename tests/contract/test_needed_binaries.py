@@ -1,9 +1,13 @@
 """Commands fetch only the binaries that they need."""
 
+import filecmp
 import json
 import runpy
+import subprocess
 from dataclasses import replace
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -68,6 +72,21 @@ def test_a_task_needs_only_the_binaries_that_it_names(mirror, product, only):
     fetch(TARGETS[product], source=mirror)
     arguments = {"kubernetes": str(VERSION), "etcd": str(ETCD_VERSION), "only": only}
     assert {*only} <= {*runpy.run_path(str(PLUGIN))["find_binaries"](arguments, host_arch(), {})}
+
+
+def test_a_binary_is_sent_in_parts_of_limited_size(tmp_path):
+    plugin, sizes = runpy.run_path(str(PLUGIN)), []
+    source, target = tmp_path / "kubelet", tmp_path / "it's staged"
+    source.write_bytes(Random(1).randbytes(plugin["PART_SIZE"] + 1))
+
+    def execute(command, in_data):
+        sizes.append(len(in_data))
+        return {"rc": subprocess.run(["sh", "-c", command], input=in_data, check=False).returncode}
+
+    action, binary = SimpleNamespace(_low_level_execute_command=execute), SimpleNamespace(path=source)
+    plugin["ActionModule"]._send(action, binary, str(target))
+    assert sizes == [plugin["PART_SIZE"], 1]
+    assert filecmp.cmp(source, target, shallow=False)
 
 
 def test_a_drill_needs_only_kubernetes_and_etcd(mirror, tmp_path):

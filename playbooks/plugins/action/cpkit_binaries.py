@@ -16,6 +16,7 @@ from cpkit.versions import Version
 
 # Released together with the kubelet, and never run on a worker.
 NOT_FOR_WORKERS = {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubeadm"}
+PART_SIZE = 16 << 20  # bytes that each of Ansible's 20 forks holds in memory
 
 
 def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any]) -> dict[str, Binary]:
@@ -83,6 +84,8 @@ class ActionModule(ActionBase):
 
     def _send(self, binary: Binary, path: str) -> None:
         """Write a binary to the staging directory as root, so that it never passes through the login user's home."""
-        done = self._low_level_execute_command(f"cat > {shlex.quote(path)}", in_data=binary.path.read_bytes())
-        if done["rc"]:
-            raise AnsibleActionFail(f"cannot write {binary.name} to {path}: {done['stderr'].strip()}")
+        with binary.path.open("rb") as file:
+            while part := file.read(PART_SIZE):  # the module has deleted what an earlier transfer left there
+                done = self._low_level_execute_command(f"cat >> {shlex.quote(path)}", in_data=part)
+                if done["rc"]:
+                    raise AnsibleActionFail(f"cannot write {binary.name} to {path}: {done['stderr'].strip()}")

@@ -95,8 +95,9 @@ class Binaries:
         if not pending:
             return {}
         make_folder(self.staging, 0o700)
-        for path in pending:  # left by an interrupted transfer
-            path.unlink(missing_ok=True)
+        complete = {*map(self.staged, lacking)} - {*pending}
+        for path in {*self.staging.iterdir()} - complete:  # left by an interrupted transfer
+            path.unlink()
         needed, free = sum(int(str(entry["size"])) for entry in pending.values()), shutil.disk_usage(self.root).free
         if needed > free:
             raise ValueError(
@@ -115,7 +116,7 @@ class Binaries:
         """Verify the staged binaries and link them into place; the same content twice is one file with two names."""
         for path, entry in {self.staged(entry): entry for entry in lacking}.items():
             if digest(path) != entry["sha256"]:
-                path.unlink()
+                shutil.rmtree(self.staging)  # a power cut may have damaged the others too
                 raise ValueError(f"the copy of {entry['name']} is corrupt: its sha256 is not {entry['sha256']}")
             path.chmod(0o755)
         for entry in lacking:
