@@ -107,6 +107,7 @@ def run_unit(unit: Unit, deadline: float) -> str:
         "CPKIT_TEST_ROUND": str(unit.last.count if unit.last else 0),
     }
     command = [binaries / "pytest", "-v", "--maxfail=3", "--durations=0", f"--junitxml={report}", unit.path]
+    report.write_text("")  # pytest writes it when it ends, also after an interrupt
     with (LOGS / f"{unit.name}.log").open("w") as log:
         # In its own process group, so that it gets exactly one interrupt and can finish its teardown.
         process = subprocess.Popen(
@@ -115,7 +116,8 @@ def run_unit(unit: Unit, deadline: float) -> str:
         try:
             process.wait(None if math.isinf(deadline) else deadline - time.monotonic())
         except subprocess.TimeoutExpired:
-            return "stopped"
+            stop(process)
+            return "failed" if re.search("<(failure|error) ", report.read_text()) else "stopped"
         finally:
             stop(process)
     if process.returncode:
@@ -130,6 +132,7 @@ def stop(process: "subprocess.Popen[bytes]") -> None:
             process.wait(TEARDOWN_TIMEOUT)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
             print("Its lab may still be running. See: cpkit lab list")
 
 

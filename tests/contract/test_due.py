@@ -4,9 +4,11 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from cpkit.waiting import wait_for
 from tests import due
 
 ROOT = Path(__file__).parents[2]
@@ -78,6 +80,20 @@ def test_a_named_unit_is_stopped_at_the_deadline_and_not_recorded(repository):
     assert not repository.record
     assert repository.run("mistyped").returncode == 1
     assert repository.run().returncode == 2
+
+
+def test_a_unit_with_a_failure_before_the_deadline_is_reported_as_failed(repository, monkeypatch):
+    repository.write("both", "assert False\ndef test_next():\n    open('hangs', 'w'); time.sleep(1000)")
+    monkeypatch.chdir(repository.path)
+    due.LOGS.mkdir(parents=True)
+    due.prepare_copy(repository.commit())
+
+    def time_when_it_hangs():
+        wait_for((due.COPY / "hangs").exists, bool, timeout=120, pause=0.05)
+        return 0
+
+    monkeypatch.setattr(due, "time", SimpleNamespace(monotonic=time_when_it_hangs))
+    assert due.run_unit(due.find_units(due.COPY)[0], deadline=0) == "failed"
 
 
 def test_every_lab_test_is_in_make_test_or_in_a_unit():
