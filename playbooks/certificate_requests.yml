@@ -1,6 +1,6 @@
 ---
-# Certificates that another CA signs: create the requests (certificates_requested), and remove those that are done
-# (certificates_answered). Nothing in use changes; rotate_certs.yml installs the certificates.
+# Manage signing requests for an external CA: create new ones (certificates_requested) and remove completed ones
+# (certificates_answered). Nothing in use changes. rotate_certs.yml installs the signed certificates.
 - name: Create and remove signing requests
   hosts: control_plane:worker
   become: true
@@ -16,7 +16,7 @@
         tasks_from: request
       when: certificates_requested | default({}) | length > 0
 
-    - name: Remove requests whose certificates are installed
+    - name: Remove completed signing requests
       ansible.builtin.import_role:
         name: certificates
         tasks_from: remove_requests

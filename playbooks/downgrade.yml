@@ -1,6 +1,7 @@
 ---
-# Downgrade the control plane to the versions in the inventory, in the reverse order of an upgrade. Unlike cpkit upgrade
-# rollback this does not check whether a downgrade is possible. Before a minor of etcd: etcdctl downgrade enable.
+# Downgrade the control plane to the versions in the inventory, in the reverse order of an upgrade. Unlike
+# `cpkit upgrade rollback`, this playbook does not check whether a downgrade is possible. Before you downgrade etcd to an
+# older minor version, run `etcdctl downgrade enable`.
 - name: Resume interrupted changes
   ansible.builtin.import_playbook: steps/resume.yml
 
@@ -16,5 +17,5 @@
 - name: Downgrade etcd
   ansible.builtin.import_playbook: steps/etcd.yml
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

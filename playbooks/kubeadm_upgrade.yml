@@ -1,7 +1,7 @@
 ---
-# Upgrade a cluster of kubeadm's to the version in the inventory. Unlike cpkit upgrade rolling this takes no backup, drains no
-# node and does not change etcd's leader last.
-- name: Have the new programs at hand
+# Upgrade a kubeadm cluster to the version in the inventory. Unlike `cpkit upgrade rolling`, this playbook does not take a
+# backup, drain nodes, or leave the etcd leader for last.
+- name: Stage the new binaries
   ansible.builtin.import_playbook: steps/kubeadm_prepare.yml
 
 - name: Upgrade the control plane
@@ -10,5 +10,5 @@
 - name: Upgrade the kubelets
   ansible.builtin.import_playbook: steps/kubeadm_kubelets.yml
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

@@ -1,5 +1,5 @@
 ---
-# Lock the cluster for a run of several playbooks; unlock.yml releases it.
+# Lock the cluster for a run that spans several playbooks. unlock.yml releases the lock.
 - name: Lock the cluster
   hosts: control_plane
   become: true

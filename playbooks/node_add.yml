@@ -1,7 +1,7 @@
 ---
-# Add control-plane nodes (node_joining) to a running cluster. cpkit node add runs this one tag at a time: before each start
-# of etcd it adds the member as a learner, and promotes it once it has caught up. node_present are the nodes that answer,
-# node_emptied those that join with data of a removed member.
+# Add control-plane nodes (node_joining) to a running cluster. `cpkit node add` runs this playbook one tag at a time. It
+# adds each member as a learner before starting its etcd, and promotes it once it has caught up. node_present lists the
+# reachable nodes, and node_emptied lists the joining nodes that still have a removed member's data.
 - name: Lock the cluster and read the certificates
   hosts: control_plane
   become: true
@@ -18,7 +18,7 @@
   any_errors_fatal: true
   tags: prepare
   tasks:
-    - name: Move etcd's data aside
+    - name: Move the etcd data aside
       ansible.builtin.import_role:
         name: retire
         tasks_from: data
@@ -36,12 +36,12 @@
         pki__nodes: "{{ node_present }}"
         pki__joining: "{{ node_joining }}"
   tasks:
-    - name: Let API servers use the kubelets, which those of earlier releases did as administrators
+    - name: Grant the API servers access to the kubelets
       ansible.builtin.import_role:
         name: kube_apiserver
         tasks_from: binding
 
-- name: Start etcd on a node that was added as a member
+- name: Start etcd on the new member
   hosts: control_plane
   become: true
   any_errors_fatal: true
@@ -53,14 +53,15 @@
         etcd__initial_cluster: "{{ node_members }}"
         etcd__initial_state: existing
 
-# The kubelet first: an API server that reaches no Pods yet marks aggregated APIs as unavailable, for all API servers.
-- name: Start the kubelet, the API server and the controllers
+# Start the kubelet first. An API server that cannot reach Pods yet marks aggregated APIs as unavailable for all API
+# servers.
+- name: Start the kubelet, the API server, and the controllers
   hosts: control_plane
   become: true
   any_errors_fatal: true
   tags: control_plane
   vars:
-    cluster__on_change: restart # the kubelet of a node that is replaced on its own machine still runs
+    cluster__on_change: restart # the kubelet is still running if the node is replaced on the same host
   roles:
     - lock
     - role: containerd
@@ -79,17 +80,17 @@
     - kube_controller_manager
     - kube_scheduler
   tasks:
-    - name: Adjust the number of DNS servers to that of the nodes
+    - name: Scale CoreDNS to the number of nodes
       ansible.builtin.import_role:
         name: cluster_addons
       when: not cluster__without_kubelet
 
-    - name: Label the control plane's Nodes
+    - name: Label the control-plane nodes
       ansible.builtin.import_role:
         name: cluster_addons
         tasks_from: nodes
       when: not cluster__without_kubelet
 
-- name: Send requests to the new API servers
+- name: Add the new API servers to the load balancers
   ansible.builtin.import_playbook: steps/load_balancers.yml
   tags: load_balancers

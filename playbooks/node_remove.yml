@@ -1,7 +1,7 @@
 ---
-# Remove control-plane nodes (cluster__leaving) from a cluster. Nothing is deleted. cpkit node remove runs this one tag at a
-# time, and removes the members from etcd before tag etcd.
-- name: Stop sending requests to the nodes
+# Remove control-plane nodes (cluster__leaving) from a cluster, without deleting their data. `cpkit node remove` runs this
+# playbook one tag at a time, and removes the etcd members before it runs the etcd tag.
+- name: Remove the nodes from the load balancers
   ansible.builtin.import_playbook: steps/load_balancers.yml
   tags: load_balancers
 
@@ -13,7 +13,7 @@
   roles:
     - lock
   tasks:
-    - name: Stop the kubelet and every Pod
+    - name: Stop the kubelet and all Pods
       ansible.builtin.import_role:
         name: retire
         tasks_from: pods
@@ -32,7 +32,7 @@
     - lock
     - retire
 
-- name: Adjust the number of DNS servers to that of the nodes
+- name: Scale CoreDNS to the number of nodes
   hosts: control_plane
   become: true
   any_errors_fatal: true

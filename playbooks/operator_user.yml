@@ -1,5 +1,6 @@
 ---
-# Let cpkit's operator log in on every machine; cpkit operator install runs this, and uninstall with `operator_state=absent`.
+# Give the cpkit operator SSH access to every host. `cpkit operator install` runs this playbook, and
+# `cpkit operator uninstall` runs it with operator_state=absent.
 - name: Lock the cluster
   hosts: control_plane:load_balancer:worker
   become: true
@@ -7,15 +8,15 @@
   roles:
     - lock
 
-- name: Let the operator log in, or no longer
+- name: Grant or revoke the operator's SSH access
   hosts: control_plane:load_balancer:worker
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Let the operator log in, or no longer
+    - name: Grant or revoke the operator's SSH access
       ansible.builtin.include_role:
         name: operator_user
         tasks_from: "{{ operator_state | default('main') }}"
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

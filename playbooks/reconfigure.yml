@@ -1,6 +1,6 @@
 ---
-# Change a running control plane to what the inventory asks for, one node at a time. Unlike cpkit reconfigure this shows no
-# plan, does not change etcd's leader last, and does not refuse changes that are impossible in place.
+# Apply the inventory to a running control plane, one node at a time. Unlike `cpkit reconfigure`, this playbook does not
+# show a plan, leave the etcd leader for last, or refuse changes that cannot be made in place.
 - name: Resume interrupted changes
   ansible.builtin.import_playbook: steps/resume.yml
 
@@ -22,8 +22,8 @@
 - name: Update the controllers
   ansible.builtin.import_playbook: steps/controllers.yml
 
-- name: Update the kubelets and what they need
+- name: Update the kubelets and node components
   ansible.builtin.import_playbook: steps/kubelets.yml
 
-- name: Update the objects in the API, policies and metrics, and release the cluster's lock
+- name: Update add-ons, NetworkPolicy enforcement, and metrics, then release the cluster lock
   ansible.builtin.import_playbook: site.yml

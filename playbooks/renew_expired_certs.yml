@@ -1,6 +1,6 @@
 ---
-# Renew the certificates of all nodes at once. With expired certificates there is no quorum and no API that a health check
-# could protect; while anything works, use rotate_certs.yml.
+# Renew certificates on all nodes at once. When certificates have expired, there is no quorum or API left for a health check
+# to protect. If any part of the cluster still works, use rotate_certs.yml instead.
 - name: Renew expired certificates on all nodes at once
   hosts: control_plane
   become: true
@@ -11,5 +11,5 @@
         lock_kubeadm: true
     - role: certificates
 
-- name: Renew the certificates of workers
+- name: Renew worker certificates
   ansible.builtin.import_playbook: steps/worker_certs.yml

@@ -1,6 +1,6 @@
 ---
-# Take a cluster down: stop its services and move their files aside on each machine. Nothing is deleted. Unlike cpkit reset
-# this takes no backup and does not ask.
+# Tear down a cluster: stop the services on each host and move their files aside. Nothing is deleted. Unlike `cpkit reset`,
+# this playbook does not take a backup or ask for confirmation.
 - name: Lock the cluster
   hosts: control_plane:load_balancer:worker
   become: true
@@ -8,7 +8,7 @@
   roles:
     - role: lock
       vars:
-        lock_during_restore: true # one that cannot be finished
+        lock_during_restore: true # a reset is the way out of a restore that cannot be finished
 
 - name: Stop the kubelets and all Pods
   hosts: control_plane:worker
@@ -28,11 +28,11 @@
         name: retire
         tasks_from: serving
 
-- name: Stop everything else and move the files aside
+- name: Stop the remaining services and move their files aside
   hosts: control_plane:load_balancer:worker
   become: true
   roles:
     - retire
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

@@ -1,5 +1,5 @@
 ---
-# Restart the control plane, one node at a time; the next node follows only once this one is healthy.
+# Restart the control plane one node at a time. Each node must be healthy before the next one restarts.
 - name: Restart the control plane
   hosts: control_plane
   become: true
@@ -9,7 +9,7 @@
     - gate
     - lock
   tasks:
-    # In this order, so that systemd stops the API server before the etcd that it uses.
+    # This order makes systemd stop the API server before the etcd member that it uses.
     - name: Restart the services # noqa: command-instead-of-module
       ansible.builtin.command: systemctl restart kube-scheduler kube-controller-manager kube-apiserver etcd
       changed_when: true
@@ -20,5 +20,5 @@
       vars:
         gate_stage: after
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

@@ -1,10 +1,10 @@
 ---
-# Restore etcd from a backup, on all nodes at once. cpkit restore etcd runs this one tag at a time: it passes the keys of the
-# backup by inherited descriptors, and checks etcd before the API servers start.
+# Restore etcd from a backup on all nodes at once. `cpkit restore etcd` runs this playbook one tag at a time. It passes the
+# backup's keys through inherited file descriptors, and checks etcd before the API servers start.
 #
-# Machines that lack more than data (etcd_restore_lacking) come first. Nothing is started on them: without the data an API
-# server would show an empty cluster to clients that trust its CA.
-- name: Restore the keys on machines that lack them
+# New hosts, which lack more than the etcd data (etcd_restore_lacking), are prepared first. No service starts on them yet,
+# because an API server without the data would show an empty cluster to clients that trust its CA.
+- name: Restore the keys on new hosts
   hosts: "{{ etcd_restore_lacking | default([], true) | join(':') or 'none' }}"
   become: true
   any_errors_fatal: true
@@ -13,18 +13,18 @@
     - lock
     - node
   tasks:
-    # From here on a bootstrap refuses to start an empty cluster on these machines.
-    - name: Record that a restore begins
+    # From this point on, bootstrap refuses to start an empty cluster on these hosts.
+    - name: Record the start of the restore
       ansible.builtin.import_role:
         name: etcd_restore
         tasks_from: begin
 
-    - name: Install the CAs and keys of the backup
+    - name: Install the CAs and keys from the backup
       ansible.builtin.import_role:
         name: etcd_restore
         tasks_from: keys
 
-- name: Install binaries and certificates on these machines
+- name: Install binaries and certificates on new hosts
   hosts: "{{ etcd_restore_lacking | default([], true) | join(':') or 'none' }}"
   become: true
   any_errors_fatal: true
@@ -50,8 +50,8 @@
       vars:
         load_balancer__authority: "{{ hostvars[etcd_restore_lacking | first].pki__authorities.files['/etc/kubernetes/pki/ca.crt'] }}"
 
-# Last, because a machine that has its units lacks nothing.
-- name: Install the units on these machines without starting them
+# This comes last, because a host that has its units counts as fully prepared.
+- name: Install the systemd units on new hosts without starting them
   hosts: "{{ etcd_restore_lacking | default([], true) | join(':') or 'none' }}"
   become: true
   any_errors_fatal: true
@@ -90,7 +90,7 @@
         name: etcd_restore
         tasks_from: serve
 
-    - name: Release the cluster's lock
+    - name: Release the cluster lock
       ansible.builtin.import_role:
         name: lock
         tasks_from: release

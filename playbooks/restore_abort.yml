@@ -1,5 +1,6 @@
 ---
-# Go back to the old data from a restore that was interrupted before etcd started on the new.
+# Abort a restore and return to the old data. This works until etcd starts on the restored data, or if that data failed its
+# check.
 - name: Abort a restore
   hosts: control_plane
   become: true
@@ -10,12 +11,12 @@
         lock_during_restore: true
         lock_kubeadm: true
   tasks:
-    - name: Put the old data back on all members
+    - name: Restore the old data on all members
       ansible.builtin.import_role:
         name: etcd_restore
         tasks_from: abort
 
-    - name: Release the cluster's lock
+    - name: Release the cluster lock
       ansible.builtin.import_role:
         name: lock
         tasks_from: release

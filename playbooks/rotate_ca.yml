@@ -1,7 +1,7 @@
 ---
-# One stage of a rotation of CAs or of the service-account key: trust old and new, issue with the new, trust only the new.
-# The CAs come by an inherited descriptor, so this is run by cpkit rotate-certs --ca, one tag at a time.
-- name: Install the CAs and certificates of the stage, one node at a time
+# Run one stage of a CA or service account key rotation: trust both, issue from the new one, or distrust the old one. The
+# CAs arrive through an inherited file descriptor, so only `cpkit rotate-certs` can run this playbook, one tag at a time.
+- name: Install this stage's CAs and certificates, one node at a time
   hosts: control_plane
   become: true
   serial: 1
@@ -27,7 +27,7 @@
   roles:
     - lock
 
-- name: Change the CAs that the load balancers trust, one at a time
+- name: Update the trusted CAs, one load balancer at a time
   hosts: load_balancer
   become: true
   serial: 1
@@ -37,7 +37,7 @@
     - gate
     - lock
   tasks:
-    - name: Change the CAs that HAProxy trusts
+    - name: Update the CAs that HAProxy trusts
       ansible.builtin.import_role:
         name: load_balancer
         tasks_from: authority
@@ -49,7 +49,7 @@
         gate_stage: after
       when: not ansible_check_mode
 
-- name: Remove the CAs that nothing trusts any longer
+- name: Remove the distrusted CAs
   hosts: control_plane
   become: true
   any_errors_fatal: true

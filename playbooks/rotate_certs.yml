@@ -1,6 +1,7 @@
 ---
-# Renew certificates without a restart. The next node follows only once this one serves and accepts the new certificates;
-# otherwise it gets the previous ones back. Which are renewed: certificates_* in roles/certificates/meta/argument_specs.yml.
+# Renew certificates without restarts. Each node must serve and accept its new certificates before the next node is changed.
+# Otherwise its previous certificates are restored. To select certificates, see the certificates_* variables in
+# roles/certificates/meta/argument_specs.yml.
 - name: Renew certificates, one node at a time
   hosts: control_plane
   become: true
@@ -22,5 +23,5 @@
         rollout_wait: 75
         rollout_keep: /var/lib/cpkit/previous
 
-- name: Renew the certificates of workers
+- name: Renew worker certificates
   ansible.builtin.import_playbook: steps/worker_certs.yml

@@ -1,7 +1,7 @@
 ---
-# Install an encryption configuration, which running API servers reload. It comes by an inherited descriptor, so this is
-# run by cpkit encryption rotate.
-- name: Change the encryption keys, one node at a time
+# Install an encryption configuration, which running API servers reload. It arrives through an inherited file descriptor, so
+# only `cpkit encryption rotate` can run this playbook.
+- name: Update the encryption keys, one node at a time
   hosts: control_plane
   become: true
   serial: 1
@@ -10,7 +10,7 @@
     - gate
     - lock
   tasks:
-    - name: Remove the files that an interrupted run has kept
+    - name: Remove files left by an interrupted run
       cpkit_rollback:
         path: /var/lib/cpkit/previous-encryption
         state: removed

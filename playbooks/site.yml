@@ -1,6 +1,6 @@
 ---
-# Bootstrap a cluster. A second run changes nothing, an interrupted run resumes, and a running service is never restarted.
-- name: Prepare the machines
+# Bootstrap a cluster. This playbook is idempotent, resumes an interrupted run, and never restarts a running service.
+- name: Prepare the hosts
   ansible.builtin.import_playbook: steps/prepare.yml
 
 - name: Start the load balancers
@@ -10,8 +10,8 @@
   roles:
     - load_balancer
 
-# etcd runs on all nodes before any node gets an API server. So a node without data is new until then, and lost its data
-# if it has an API server.
+# etcd starts on all nodes before any node gets an API server. A node without etcd data is therefore new if it has no API
+# server, and has lost its data if it has one.
 - name: Start the control plane
   hosts: control_plane
   become: true
@@ -22,7 +22,7 @@
     - kube_controller_manager
     - kube_scheduler
   tasks:
-    - name: Reach the API through the endpoint
+    - name: Check that the API is reachable through the endpoint
       ansible.builtin.import_role:
         name: kube_apiserver
         tasks_from: endpoint
@@ -32,17 +32,17 @@
         name: kube_apiserver
         tasks_from: binding
 
-    - name: Install the cluster's DNS and the rights of nodes
+    - name: Install cluster DNS and node RBAC
       ansible.builtin.import_role:
         name: cluster_addons
       when: not cluster__without_kubelet
 
-- name: Start the kubelets and what they need
+- name: Start the kubelets and node components
   hosts: control_plane:worker
   become: true
   any_errors_fatal: true
   pre_tasks:
-    - name: Leave a control plane without kubelets as it is
+    - name: Skip control-plane nodes that have no kubelet
       ansible.builtin.meta: end_host
       when: cluster__without_kubelet
   roles:
@@ -53,19 +53,19 @@
     - pod_network
     - metrics_relay
 
-- name: Label the control plane's Nodes
+- name: Label the control-plane nodes
   hosts: control_plane
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Leave a control plane without kubelets as it is
+    - name: Skip control-plane nodes that have no kubelet
       ansible.builtin.meta: end_host
       when: cluster__without_kubelet
 
-    - name: Label the control plane's Nodes
+    - name: Label the control-plane nodes
       ansible.builtin.import_role:
         name: cluster_addons
         tasks_from: nodes
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

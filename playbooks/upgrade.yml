@@ -1,6 +1,6 @@
 ---
-# Upgrade the control plane to the versions in the inventory, component by component and one node at a time. Unlike cpkit
-# upgrade rolling this takes no backup, does not change etcd's leader last and checks no version skew.
+# Upgrade the control plane to the versions in the inventory, one component and one node at a time. Unlike
+# `cpkit upgrade rolling`, this playbook does not take a backup, leave the etcd leader for last, or check version skew.
 - name: Resume interrupted changes
   ansible.builtin.import_playbook: steps/resume.yml
 
@@ -19,5 +19,5 @@
 - name: Upgrade the kubelets
   ansible.builtin.import_playbook: steps/kubelets.yml
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: unlock.yml

@@ -1,7 +1,7 @@
 ---
-# Start workers of the inventory in a running cluster; cpkit node add runs this for new ones. Those that run already stay as
-# they are.
-- name: Read the CA that signs the certificates of workers
+# Join the inventory's workers to a running cluster. `cpkit node add` runs this playbook for new workers. Workers that are
+# already running are not changed.
+- name: Read the CA that signs worker certificates
   hosts: control_plane
   become: true
   any_errors_fatal: true
@@ -26,7 +26,7 @@
         name: pki
         tasks_from: install
 
-    - name: Start the kubelet and what it needs
+    - name: Start the kubelet and node components
       ansible.builtin.include_role:
         name: "{{ item }}"
       loop: [containerd, network_policy, kubelet, kube_proxy, pod_network, metrics_relay]

@@ -1,5 +1,5 @@
 ---
-# Stop workers and move their files aside; nothing is deleted. cpkit node remove drains them first.
+# Stop workers and move their files aside. Nothing is deleted. `cpkit node remove` drains them first.
 - name: Lock the cluster
   hosts: control_plane
   become: true
@@ -7,14 +7,14 @@
   roles:
     - lock
 
-- name: Stop the kubelet and every Pod, and move the files aside
+- name: Stop the workers and move their files aside
   hosts: worker
   become: true
   any_errors_fatal: true
   roles:
     - lock
   tasks:
-    - name: Stop the kubelet and every Pod
+    - name: Stop the kubelet and all Pods
       ansible.builtin.import_role:
         name: retire
         tasks_from: pods

@@ -1,5 +1,5 @@
 ---
-# Defaults of the variables that every role shares; cpkit/inventory/spec.py documents them.
+# Defaults for the variables that all roles share. They are documented in cpkit/inventory/spec.py.
 cluster_kubernetes_version: "{{ lookup('cpkit', 'kubernetes_version') }}"
 cluster_emulated_version: ""
 cluster_etcd_version: ""
@@ -17,15 +17,15 @@ cluster_dns_domain: cluster.local
 cluster_extra_sans: []
 cluster_feature_gates: {}
 
-# Where the other nodes reach a node.
+# The address that other nodes use to reach this node.
 node_address: "{{ ansible_host | default(inventory_hostname) }}"
 
-# What follows from the above.
+# Derived values.
 cluster__kubernetes: "{{ cluster_kubernetes_version }}"
-# Until an upgrade is finalized, nodes keep their kubelet, and cpkit lets no new machine join.
+# Until an upgrade is finalized, nodes keep their kubelet version, and cpkit does not let new hosts join.
 cluster__kubelet: "{{ (cluster_emulated_version and lock__node.kubelet) or cluster__kubernetes }}"
-# The first release installed control planes alone. They stay so unless cpkit bootstrap --kubelets sets cluster_add_kubelets,
-# and new nodes are as the others.
+# The first release installed control planes without kubelets. They stay that way unless `cpkit bootstrap --kubelets` sets
+# cluster_add_kubelets. New nodes match the existing ones.
 cluster__without_kubelet: >-
   {{ inventory_hostname in groups['control_plane'] and not cluster_add_kubelets | default(false) | bool
      and (lock__node.without_kubelet
@@ -34,7 +34,7 @@ cluster__without_kubelet: >-
                  | map(attribute='lock__node.without_kubelet') is any) }}
 cluster__etcd: "{{ lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version, etcd=cluster_etcd_version) }}"
 cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
-# A restore needs neither a runtime nor a registry before the data is back; the registry may be part of that data.
+# A restore must not depend on a runtime or a registry, because the registry may run in the cluster being restored.
 cluster__with_pods: "{{ etcd_restore_lacking is not defined }}"
 cluster__logins: /etc/cpkit/registry-logins.json
 cluster__pause_image: "registry.k8s.io/pause:{{ lookup('cpkit', 'pause_version') }}"
@@ -56,13 +56,13 @@ cluster__gates: >-
   {{ cluster_feature_gates | dictsort | map('join', '=') | map('replace', '=True', '=true') | map('replace', '=False', '=false')
      | join(',') }}
 
-# How roles install a service: whether they start it, what they do when the files of a running unit would change, and where
-# they keep what they replace. Role rollout sets the last two.
+# How roles install a service: whether to start it, what to do if a running unit's files would change, and where to keep
+# replaced files. The rollout role sets the last two.
 cluster__start: true
 cluster__on_change: refuse
 cluster__keep: ""
 
-# What the certificates of a node contain, and how they are made.
+# Inputs for issuing a node's certificates.
 cluster__certificate_node:
   role: "{{ 'control_plane' if inventory_hostname in groups['control_plane'] else 'worker' }}"
   layout: "{{ cluster_layout }}"

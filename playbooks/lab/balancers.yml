@@ -1,5 +1,5 @@
 ---
-# Put a lab's balancers before a control plane that kubeadm has made, whose CA is given as load_balancer__authority.
+# Set up a lab's load balancers in front of a kubeadm control plane. Pass its CA as load_balancer__authority.
 - name: Start the load balancers
   hosts: load_balancer
   become: true

@@ -1,5 +1,5 @@
 ---
-- name: Write cpkit's objects in the API
+- name: Apply the cluster add-ons
   hosts: control_plane
   become: true
   any_errors_fatal: true

@@ -1,5 +1,5 @@
 ---
-- name: Install the binaries on all nodes without selecting them
+- name: Stage the binaries on all nodes
   hosts: control_plane:worker
   become: true
   any_errors_fatal: true

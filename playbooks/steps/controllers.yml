@@ -1,5 +1,5 @@
 ---
-# After kube-apiserver on all nodes: controllers must not be newer than any API server.
+# Run this after kube-apiserver is updated on all nodes. Controllers must not be newer than any API server.
 - name: Update kube-controller-manager and kube-scheduler, one node at a time
   hosts: control_plane
   become: true
@@ -8,7 +8,7 @@
   roles:
     - role: gate
     - role: lock
-    - role: artifacts # selects kubeadm and kubectl of the same version
+    - role: artifacts # selects the matching kubeadm and kubectl
     - role: rollout
       vars:
         rollout_roles: [kube_controller_manager, kube_scheduler]

@@ -1,5 +1,5 @@
 ---
-- name: Have kubeadm upgrade the control plane, one node at a time
+- name: Upgrade the control plane with kubeadm, one node at a time
   hosts: control_plane
   become: true
   serial: 1
@@ -10,7 +10,7 @@
       vars:
         lock_kubeadm: true
   tasks:
-    - name: Upgrade the control plane of the node
+    - name: Upgrade the node's control plane with kubeadm
       ansible.builtin.import_role:
         name: kubeadm
         tasks_from: control_plane

@@ -1,6 +1,6 @@
 ---
-# cpkit upgrade rolling drains the nodes first.
-- name: Update the kubelets, so many nodes at a time
+# `cpkit upgrade rolling` drains the nodes first.
+- name: Update the kubelets in batches
   hosts: control_plane:worker
   become: true
   serial: "{{ kubelets_at_once | default(1) }}"
@@ -19,7 +19,7 @@
       vars:
         kubeadm__programs: [kubeadm, kubelet, kubectl]
 
-    - name: Wait until the node runs Pods
+    - name: Wait until the node can run Pods
       ansible.builtin.import_role:
         name: gate
       vars:

@@ -1,5 +1,5 @@
 ---
-- name: Have the new programs at hand on all nodes, without using them
+- name: Stage the new binaries on all nodes
   hosts: control_plane:worker
   become: true
   any_errors_fatal: true
@@ -8,7 +8,7 @@
       vars:
         lock_kubeadm: true
   tasks:
-    - name: Have the new programs at hand
+    - name: Stage the new binaries
       ansible.builtin.import_role:
         name: kubeadm
         tasks_from: prepare

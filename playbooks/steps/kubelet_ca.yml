@@ -1,5 +1,5 @@
 ---
-# The kubelet, kube-proxy and flannel read the CA when they start. Pods go on running meanwhile.
+# The kubelet, kube-proxy, and flannel load the CA only at startup. Pods keep running while they restart.
 - name: Read the current CAs
   hosts: control_plane
   become: true
@@ -19,7 +19,7 @@
       vars:
         lock_paths: "{{ lookup('cpkit', 'pki_paths') }}"
   tasks:
-    - name: Leave a control plane without kubelets as it is
+    - name: Skip control-plane nodes that have no kubelet
       ansible.builtin.meta: end_host
       when: cluster__without_kubelet
 
@@ -29,7 +29,7 @@
         tasks_from: install
       when: inventory_hostname not in groups['control_plane']
 
-    - name: Restart the services that have read the CA
+    - name: Restart services to load the CA
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: restarted

@@ -1,6 +1,6 @@
 ---
-# cpkit upgrade rolling drains the nodes first.
-- name: Update the kubelets and what they need, so many nodes at a time
+# `cpkit upgrade rolling` drains the nodes first.
+- name: Update the kubelets and node components in batches
   hosts: control_plane:worker
   become: true
   serial: "{{ kubelets_at_once | default(1) }}"
@@ -10,11 +10,11 @@
     - role: artifacts # selects the matching kubectl; control-plane nodes got it with their controllers
       when: inventory_hostname not in groups['control_plane']
   tasks:
-    - name: Leave a control plane without kubelets as it is
+    - name: Skip control-plane nodes that have no kubelet
       ansible.builtin.meta: end_host
       when: cluster__without_kubelet
 
-    - name: Update the kubelet and what it needs
+    - name: Update the kubelet and node components
       ansible.builtin.import_role:
         name: rollout
       vars:

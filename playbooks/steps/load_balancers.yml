@@ -1,5 +1,5 @@
 ---
-# HAProxy and keepalived reload their configuration without dropping a connection.
+# HAProxy and keepalived reload their configuration without dropping connections.
 - name: Read the CA that the load balancers trust
   hosts: control_plane
   become: true
@@ -18,7 +18,7 @@
     - gate
     - lock
   tasks:
-    - name: Finish or undo an interrupted change
+    - name: Finish or roll back an interrupted change
       ansible.builtin.import_role:
         name: rollout
         tasks_from: resume

@@ -1,6 +1,6 @@
 ---
-# Everything that no running service is restarted for: users, binaries that nothing runs yet, and certificates.
-- name: Lock the cluster and prepare the machines
+# Install everything that needs no service restart: users, binaries that are not in use yet, and certificates.
+- name: Lock the cluster and prepare the hosts
   hosts: control_plane:load_balancer:worker
   become: true
   any_errors_fatal: true

@@ -1,6 +1,6 @@
 ---
-# A kubelet registers its Node only when it starts, and flannel tells the other nodes about it only then.
-- name: Register Nodes again that were deleted or restored
+# A kubelet registers its Node object only at startup, and flannel announces the node to its peers only at startup.
+- name: Re-register nodes whose Node objects were deleted or restored
   hosts: control_plane:worker
   become: true
   any_errors_fatal: true
@@ -11,5 +11,5 @@
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: restarted
-        no_block: true # flannel fails until the Node is there; whoever runs this waits for it
+        no_block: true # flannel fails until the Node object exists, so the caller waits instead
       loop: "{{ ['kubelet'] + (['flannel'] if cluster_pod_network == 'flannel' else []) }}"

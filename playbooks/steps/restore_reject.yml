@@ -1,5 +1,5 @@
 ---
-# cpkit restore etcd runs this when etcd fails its check on the restored data, so that --abort works again.
+# `cpkit restore etcd` runs this playbook if the restored data fails its check, so that --abort works again.
 - name: Allow the restore to be rolled back
   hosts: control_plane
   become: true

@@ -1,6 +1,6 @@
 ---
-# An interrupted run may have left a node down with files that do not work. No other node may be changed before this one is
-# back: it keeps the new files if it is healthy with them, and gets the previous ones otherwise.
+# An interrupted run may have left a node down with broken files. That node must recover before any other node is changed.
+# It keeps the new files if it is healthy, and is rolled back otherwise.
 - name: Resume interrupted changes, one node at a time
   hosts: control_plane
   become: true
@@ -9,7 +9,7 @@
   roles:
     - lock
   tasks:
-    - name: Finish or undo the change
+    - name: Finish or roll back the change
       ansible.builtin.import_role:
         name: rollout
         tasks_from: resume

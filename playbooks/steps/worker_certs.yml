@@ -1,5 +1,5 @@
 ---
-- name: Read the CA that signs the certificates of workers
+- name: Read the CA that signs worker certificates
   hosts: control_plane
   become: true
   any_errors_fatal: true
@@ -9,7 +9,7 @@
         lock_paths: "{{ lookup('cpkit', 'pki_paths') }}"
         lock_kubeadm: true
 
-- name: Renew the certificates of workers, without a restart
+- name: Renew worker certificates without a restart
   hosts: worker
   become: true
   roles:

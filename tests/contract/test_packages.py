@@ -61,5 +61,5 @@ def test_old_lists_are_refreshed_when_a_package_cannot_be_installed(tmp_path: Pa
 
 def test_a_package_that_is_nowhere_is_named_with_the_reason(tmp_path: Path) -> None:
     outcome, _ = install(tmp_path, fails=True)
-    with pytest.raises(CpkitError, match="cp1: Refresh the lists of packages, and install them: 404 Not Found"):
+    with pytest.raises(CpkitError, match=r"cp1: .+: 404 Not Found"):
         raise ansible.failure(outcome)

@@ -1,3 +1,4 @@
 ---
-# The tools that no unit runs. The version of a unit is selected with its files, so that nothing changes behind its back.
+# Only tools that no systemd unit runs. A service's version is selected together with its unit files, so that its binary
+# never changes unexpectedly.
 artifacts__select: [kubeadm, kubectl]

@@ -1,5 +1,5 @@
 ---
-- name: Install the CAs, the certificates that they issue and the bundles that trust them
+- name: Install the CAs, certificates, and trust bundles
   cpkit_certificates:
     descriptor: "{{ ca_rotation_descriptor }}"
     held: "{{ lock__node.files }}"
@@ -11,14 +11,14 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the files were not installed
+- name: Check that the files were installed
   ansible.builtin.assert:
     that: ca_rotation__installed.paths is defined
     fail_msg: "{{ ca_rotation__installed.msg | default('') }}"
     quiet: true
 
-# In reverse, so that systemd stops the API server before the etcd that it uses.
-- name: Restart the services that read them only at start # noqa: command-instead-of-module
+# The reverse order makes systemd stop the API server before the etcd member that it uses.
+- name: Restart services that load CAs only at startup # noqa: command-instead-of-module
   ansible.builtin.command:
     argv: "{{ ['systemctl', 'restart'] + ca_rotation_restart | reverse | list }}"
   changed_when: true

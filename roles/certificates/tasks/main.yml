@@ -15,22 +15,22 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the certificates were not installed
+- name: Check that the certificates were installed
   ansible.builtin.assert:
     that: certificates__renewed.paths is defined
     fail_msg: "{{ certificates__renewed.msg | default('') }}"
     quiet: true
 
-- name: Restart the clients of the API whose certificate had expired
+- name: Restart API clients whose certificates had expired
   ansible.builtin.systemd_service:
     name: "{{ item }}"
     state: restarted
   register: certificates__restarted
-  # An unfinished restore keeps the services from starting, and starts them itself.
+  # An unfinished restore blocks the services from starting, and starts them itself later.
   failed_when: certificates__restarted is failed and 'Assertion failed' not in certificates__restarted.msg | default('')
   loop: "{{ certificates__renewed.expired | difference([] if cluster_pod_network == 'flannel' else ['flannel']) }}"
 
-- name: Restart the controllers of kubeadm's that read their certificate only when they start
+- name: Restart kubeadm controllers to load their certificates
   cpkit_static_pods:
     stranded: "{{ certificates__renewed.expired | length > 0 }}"
   when: cluster_layout == 'kubeadm' and inventory_hostname in groups['control_plane']

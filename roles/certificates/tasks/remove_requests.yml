@@ -1,5 +1,5 @@
 ---
-- name: Remove requests whose certificates are installed
+- name: Remove completed signing requests
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -8,7 +8,7 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the requests were not written
+- name: Check that the signing requests were written
   ansible.builtin.assert:
     that: certificates__requested.paths is defined
     fail_msg: "{{ certificates__requested.msg | default('') }}"

@@ -1,12 +1,12 @@
 ---
-# Whoever installed a control plane alone has a DNS of their own in it.
-- name: Look which DNS there is
+# A cluster that was installed without kubelets may already have a user-installed DNS.
+- name: Detect the installed cluster DNS
   ansible.builtin.command:
     argv: >-
       {{ cluster_addons__kubectl + ['get', 'deployments,daemonsets', '--namespace=kube-system', '--selector=k8s-app=kube-dns',
                                     '--output=jsonpath={..configMap.name}'] }}
   register: cluster_addons__dns
-  until: cluster_addons__dns.rc == 0 or ansible_check_mode # unknown is not none: theirs would be replaced
+  until: cluster_addons__dns.rc == 0 or ansible_check_mode # treating an error as "no DNS" would replace the user's
   retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
@@ -15,12 +15,12 @@
   check_mode: false
   when: not ansible_check_mode or lock__node.started
 
-- name: Compare the cluster's objects with the configuration
+- name: Compare the add-on objects with the configuration
   ansible.builtin.command:
     argv: "{{ cluster_addons__kubectl + ['diff', '--filename=-'] }}"
     stdin: "{{ lookup('template', 'addons.yaml.j2') }}"
   register: cluster_addons__diff
-  until: cluster_addons__diff.rc <= 1 or ansible_check_mode # a new API server makes its namespaces first
+  until: cluster_addons__diff.rc <= 1 or ansible_check_mode # a new API server creates its namespaces first
   retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
@@ -29,7 +29,7 @@
   check_mode: false
   when: not ansible_check_mode or lock__node.started
 
-- name: Write the cluster's objects
+- name: Apply the add-on objects
   ansible.builtin.command:
     argv: "{{ cluster_addons__kubectl + ['apply', '--filename=-'] }}"
     stdin: "{{ lookup('template', 'addons.yaml.j2') }}"
@@ -38,10 +38,10 @@
   retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   run_once: true
-  changed_when: false # the comparison has said so
+  changed_when: false # the comparison already reported the change
   when: cluster_addons__diff.rc | default(0) == 1
 
-- name: Delete the objects of what is switched off
+- name: Delete disabled add-ons
   ansible.builtin.command:
     argv: >-
       {{ cluster_addons__kubectl + ['delete', cluster_addons__kinds, '--namespace=kube-system', '--output=name', '--wait=false',

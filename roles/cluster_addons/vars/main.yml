@@ -1,14 +1,15 @@
 ---
 cluster_addons__kubectl:
   - env
-  - NO_PROXY=* # the machine may have a proxy for everything else
+  - NO_PROXY=* # the host may have a proxy for other traffic
   - /opt/cpkit/kubectl/current/kubectl
   - --kubeconfig=/etc/kubernetes/admin.conf
   - --request-timeout=20s
 cluster_addons__other_dns: >-
   {{ cluster_addons__dns.stdout | default('') | length > 0 and 'coredns-custom' not in cluster_addons__dns.stdout }}
 cluster_addons__label: node-role.kubernetes.io/control-plane
-# As kubeadm's. The second one keeps outside traffic for Services away, which the only node of a cluster has to take.
+# The same labels as kubeadm sets. The second one excludes a node from external load balancers, so a single-node cluster
+# omits it.
 cluster_addons__labels: >-
   {{ [cluster_addons__label ~ '=']
      + ([] if cluster_addons__alone else ['node.kubernetes.io/exclude-from-external-load-balancers=']) }}

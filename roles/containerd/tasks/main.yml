@@ -1,5 +1,5 @@
 ---
-- name: Install what is missing
+- name: Install missing packages
   ansible.builtin.include_role:
     name: node
     tasks_from: packages
@@ -12,6 +12,7 @@
     directories: "{{ [{'path': '/etc/containerd/conf.d', 'mode': '0755'}] if cluster__own_runtime else [] }}"
     files: "{{ containerd__files }}"
     unit: containerd.service
-    # Containers keep running. Before the first kubelet, what runs is the system's, and has none of the cluster.
+    # Containers survive a restart. Until the first kubelet starts, any running containerd is the distribution's and has no
+    # Pods, so it is always safe to restart.
     on_change: "{{ cluster__on_change if lock__node.runs_pods else 'restart' }}"
     keep: "{{ cluster__keep }}"

@@ -1,9 +1,9 @@
 ---
-# Programs, and the packages that have them.
+# Required binaries, mapped to the packages that provide them.
 containerd__programs: "{{ containerd__filters | combine({} if cluster__own_runtime else containerd__system_programs) }}"
 containerd__filters:
   nft: nftables
-  iptables: iptables # flannel writes no rule with it, and does not start without
+  iptables: iptables # flannel does not start without it, although it writes no iptables rules
 containerd__system_programs:
   containerd: containerd
   runc: runc
@@ -18,21 +18,21 @@ containerd__settings:
     content: "{{ lookup('template', 'containerd.service.j2') }}"
     mode: "0644"
 containerd__versions: "{{ lookup('cpkit', 'runtime_versions', kubernetes=cluster__kubernetes) }}"
-# This unit takes the place of a package's, which stays where it is.
+# This unit overrides the packaged unit, which stays installed.
 containerd__own:
   - {path: /opt/cpkit/containerd/current, link: "{{ containerd__versions.containerd }}"}
   - {path: /opt/cpkit/runc/current, link: "{{ containerd__versions.runc }}"}
   - {path: /opt/cpkit/cni/current, link: "{{ containerd__versions.cni }}"}
   - {path: /etc/systemd/system/containerd.service, content: "{{ lookup('file', 'containerd.service') }}\n", mode: "0644"}
 containerd__registries: "{{ lookup('template', 'registries.yml.j2') | from_yaml or [] }}"
-# The cluster's DNS and metrics-server run on control-plane nodes.
+# CoreDNS and metrics-server run on control-plane nodes.
 containerd__metrics: "{{ cluster_metrics_server and inventory_hostname in groups['control_plane'] }}"
 containerd__archives: >-
   {{ ['pause/' ~ lookup('cpkit', 'pause_version') ~ '/pause.tar']
      + (['coredns/' ~ lookup('cpkit', 'coredns_version') ~ '/coredns.tar'] if inventory_hostname in groups['control_plane'] else [])
      + (['metrics-server/' ~ lookup('cpkit', 'metrics_server_version') ~ '/metrics-server.tar'] if containerd__metrics else [])
      + lookup('cpkit', 'image_files', images=containerd_images) | map('regex_replace', '^', 'images/') | list }}
-# Network plugins inherit it from containerd, and some ask the API by the address of its Service.
+# CNI plugins inherit this from containerd, and some of them reach the API through its Service IP.
 containerd__no_proxy: >-
   {{ ([lock__node.no_proxy] if lock__node.no_proxy else []) + containerd_no_proxy
      + [cluster_service_cidr, cluster_pod_cidr, cluster__endpoint_host, '.svc', '.' ~ cluster_dns_domain] }}

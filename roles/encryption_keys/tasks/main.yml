@@ -7,7 +7,7 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the configuration was not installed
+- name: Check that the encryption configuration was installed
   ansible.builtin.assert:
     that: encryption_keys__installed.paths is defined
     fail_msg: "{{ encryption_keys__installed.msg | default('') }}"

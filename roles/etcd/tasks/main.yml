@@ -1,5 +1,6 @@
 ---
-# Without data, etcd starts only on a node that is new or joins: anywhere else the directory is wrong, or its disk is missing.
+# etcd may start without data only on a new or joining node. On any other node, missing data means a wrong directory or an
+# unmounted disk.
 - name: Install and start etcd
   cpkit_files:
     directories:

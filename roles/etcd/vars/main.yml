@@ -29,14 +29,15 @@ etcd__args:
 etcd__files:
   - {path: /opt/cpkit/etcd/current, link: "{{ cluster__etcd }}"}
   - {path: /etc/systemd/system/etcd.service, content: "{{ lookup('template', 'etcd.service.j2') }}", mode: "0600"}
-# etcd reads the initial members only until it has a log. They are not part of the unit, which would differ between nodes
-# after each change of members; the unit removes this file once etcd has started.
+# etcd reads the initial cluster only until it has a write-ahead log. The list is kept out of the unit, which would
+# otherwise differ between nodes after each membership change. The unit removes this file once etcd has started.
 etcd__first_start: /run/cpkit/etcd-first-start.env
 etcd__first_start_files:
   - {path: "{{ etcd__first_start }}", content: "{{ lookup('template', 'etcd-first-start.env.j2') }}", mode: "0644"}
 etcd__initial_cluster: "{{ cluster__initial_cluster }}"
 etcd__initial_state: new
-# Its CA tells a cluster from an earlier one of this name on the same machines, whose members and backups are not its own.
+# The CA distinguishes this cluster from an earlier one with the same name on the same hosts, so that the earlier cluster's
+# members and backups are not mistaken for its own.
 etcd__token: "{{ cluster_name }}-{{ (pki__authorities.files['/etc/kubernetes/pki/etcd/ca.crt'] | hash('sha256'))[:16] }}"
 etcd__starts_empty: >-
   {{ cluster__start and not lock__node.started and (etcd__initial_state == 'existing' or not lock__node.established) }}

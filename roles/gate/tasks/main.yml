@@ -1,5 +1,5 @@
 ---
-- name: Check this node with cpkit's gate
+- name: Run the health gate for this node
   cpkit_gate:
     stage: "{{ gate_stage }}"
     wait: "{{ gate_wait }}"

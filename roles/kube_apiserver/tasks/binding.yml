@@ -1,7 +1,7 @@
 ---
-# admin.conf has no rights before this. So kubectl takes the credentials of a super-admin, which are valid for a day, from
-# its standard input: the key is in no file and in no argument.
-- name: Bind the administrators and the API servers to their roles
+# admin.conf has no permissions until these bindings exist, so kubectl uses super-admin credentials that are valid for one
+# day. It reads them from standard input, so the key never appears in a file or an argument.
+- name: Create the ClusterRoleBindings for administrators and API servers
   ansible.builtin.command:
     argv: >-
       {{ ['env', 'NO_PROXY=*', '/opt/cpkit/kubectl/current/kubectl', '--kubeconfig=/dev/stdin', '--request-timeout=5s',
@@ -9,7 +9,7 @@
     stdin: "{{ lookup('cpkit', 'super_admin', authorities=pki__authorities.files, node=cluster__certificate_node) }}"
   loop: "{{ lookup('cpkit', 'bindings') }}"
   register: kube_apiserver__binding
-  # The last attempt ends it, too: otherwise this task would fail, and no_log hide why.
+  # Also end the loop on the last attempt. Otherwise this task would fail, and no_log would hide the reason.
   until: >-
     kube_apiserver__binding.rc == 0 or 'already exists' in kube_apiserver__binding.stderr or ansible_check_mode
     or kube_apiserver__binding.attempts > 20
@@ -22,7 +22,7 @@
   check_mode: false
   when: not ansible_check_mode or lock__node.started
 
-- name: Stop if they were not bound
+- name: Check that the ClusterRoleBindings exist
   ansible.builtin.assert:
     that: item.rc == 0 or 'already exists' in item.stderr
     fail_msg: "{{ item.stderr or item.msg }}"

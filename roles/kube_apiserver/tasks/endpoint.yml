@@ -1,7 +1,7 @@
 ---
-# What follows uses the endpoint, and so do the kubelets. One's own load balancer may take a while to notice the API servers;
-# but when it answers where Ansible runs, it should answer this node, too.
-- name: Reach the API through the endpoint
+# Later tasks and the kubelets use the endpoint. An external load balancer may take a while to detect the API servers. Once
+# it responds to the Ansible controller, it should also respond to this node.
+- name: Check that the API is reachable through the endpoint
   ansible.builtin.uri:
     url: "{{ kube_apiserver__endpoint }}"
     ca_path: "{{ kube_apiserver__pki }}/ca.crt"
@@ -19,7 +19,7 @@
   failed_when: false
   when: groups['load_balancer'] | default([]) | length == 0 and not ansible_check_mode
 
-- name: Stop if the endpoint does not lead back to this node
+- name: Check that this node can reach the endpoint
   ansible.builtin.assert:
     that: kube_apiserver__reached.status == 200
     fail_msg: >-

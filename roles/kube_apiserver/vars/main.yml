@@ -3,7 +3,7 @@ kube_apiserver__pki: /etc/kubernetes/pki
 kube_apiserver__authentication: /etc/kubernetes/authentication.yaml
 kube_apiserver__earlier_keys: /etc/kubernetes/earlier-sa.pub
 kube_apiserver__endpoint: "https://{{ cluster__endpoint_host }}:{{ cluster__endpoint_port }}/readyz"
-kube_apiserver__patience: 5 # seconds for an answer through the endpoint
+kube_apiserver__patience: 5 # seconds to wait for a response through the endpoint
 kube_apiserver__args:
   advertise-address: "{{ node_address }}"
   bind-address: 0.0.0.0
@@ -15,7 +15,7 @@ kube_apiserver__args:
   audit-log-maxsize: "100"
   audit-log-path: /var/log/kubernetes/audit.log
   audit-policy-file: /etc/kubernetes/audit-policy.yaml
-  # The API server does not start with both.
+  # The API server does not start with both --authentication-config and --oidc-issuer-url.
   authentication-config: "{{ [] if 'oidc-issuer-url' in kube_apiserver_extra_args else kube_apiserver__authentication }}"
   authorization-mode: Node,RBAC
   client-ca-file: "{{ kube_apiserver__pki }}/ca.crt"
@@ -26,9 +26,9 @@ kube_apiserver__args:
   etcd-cafile: "{{ kube_apiserver__pki }}/etcd/ca.crt"
   etcd-certfile: "{{ kube_apiserver__pki }}/apiserver-etcd-client.crt"
   etcd-keyfile: "{{ kube_apiserver__pki }}/apiserver-etcd-client.key"
-  # The member of its own node alone: one that is silent would hold up the API servers of all nodes.
+  # Use only the local member. Otherwise one unresponsive member would stall every API server.
   etcd-servers: https://127.0.0.1:2379
-  # Has clients connect again, to another server; without a load balancer it would be the same one.
+  # GOAWAY makes clients reconnect to another API server. Without a load balancer, they would reach the same one.
   goaway-chance: "{{ '0' if cluster__endpoint_host in cluster__members | map('extract', hostvars, 'node_address') else '0.001' }}"
   kubelet-certificate-authority: "{{ kube_apiserver__pki }}/ca.crt"
   kubelet-client-certificate: "{{ kube_apiserver__pki }}/apiserver-kubelet-client.crt"
@@ -62,7 +62,7 @@ kube_apiserver__args:
 kube_apiserver__gates: >-
   {{ {'feature-gates': cluster__gates} if cluster_feature_gates else {} }}
 kube_apiserver__flags: "{{ kube_apiserver__args | combine(cluster__emulation, kube_apiserver__gates, kube_apiserver_extra_args) }}"
-# The first issuer is that of new tokens.
+# New tokens use the first issuer.
 kube_apiserver__tokens:
   service-account-issuer: "{{ [kube_apiserver__flags['service-account-issuer']] + kube_apiserver_earlier_issuers }}"
   service-account-key-file: >-

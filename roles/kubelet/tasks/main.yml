@@ -11,7 +11,7 @@
         mode: "0600"
         absent: "{{ not kubelet__logins }}"
       - {path: /etc/cpkit/wait_for_node.py, content: "{{ lookup('file', 'wait_for_node.py') }}", mode: "0644"}
-      # Sorted after the distribution's files and those of hardening tools, which are applied again at any time.
+      # The name sorts after files from the distribution and hardening tools, which can be reapplied at any time.
       - {path: /etc/sysctl.d/zz-cpkit.conf, content: "# Installed by cpkit. Pods need it.\nnet.ipv4.ip_forward = 1\n", mode: "0644"}
       - path: /etc/systemd/system/kubelet.service
         content: "{{ lookup('template', 'kubelet.service.j2') }}"
@@ -20,5 +20,5 @@
     start: "{{ cluster__start }}"
     on_change: "{{ cluster__on_change }}"
     ready_url: http://127.0.0.1:10248/healthz
-    timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # machines that begin together share the API servers
+    timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # hosts that start together share the API servers
     keep: "{{ cluster__keep }}"

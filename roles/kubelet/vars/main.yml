@@ -14,7 +14,7 @@ kubelet__defaults:
   clusterDomain: "{{ cluster_dns_domain }}"
   containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
   featureGates: "{{ cluster_feature_gates }}"
-  # Taken when a Node is new; of a node that is the whole cluster it is removed then.
+  # Applied when the node first registers. A single-node cluster removes the taint afterward.
   registerWithTaints: >-
     {{ [{'key': 'node-role.kubernetes.io/control-plane', 'effect': 'NoSchedule'}]
        if inventory_hostname in groups['control_plane'] else [] }}
@@ -23,7 +23,8 @@ kubelet__defaults:
   tlsPrivateKeyFile: "{{ kubelet__pki }}/kubelet.key"
   tlsMinVersion: VersionTLS12
 kubelet__logins: "{{ containerd_registry_logins | default({}) | length > 0 }}"
-# The file of logins is a provider's whole answer, so the provider is cat, and a new password needs no restart.
+# The credentials file is a complete credential provider response, so the provider is `cat`, and a password change needs no
+# restart.
 kubelet__providers:
   apiVersion: kubelet.config.k8s.io/v1
   kind: CredentialProviderConfig

@@ -1,5 +1,5 @@
 ---
-- name: Change the CAs that HAProxy trusts
+- name: Update the CAs that HAProxy trusts
   cpkit_files:
     files:
       - {path: /etc/haproxy/kubernetes-ca.crt, content: "{{ load_balancer__authority }}", mode: "0644"}

@@ -1,12 +1,12 @@
 ---
-- name: Look for HAProxy, keepalived and curl
+- name: Check whether HAProxy, keepalived, and curl are installed
   ansible.builtin.find:
     paths: [/usr/sbin, /usr/bin, /sbin, /bin, /usr/local/sbin, /usr/local/bin]
     patterns: "{{ load_balancer__programs }}"
     file_type: any
   register: load_balancer__found
 
-- name: Install what is missing
+- name: Install missing packages
   ansible.builtin.include_role:
     name: node
     tasks_from: packages
@@ -21,14 +21,15 @@
   check_mode: false
   when: not load_balancer_interface
 
-- name: Stop if no interface has the node's address
+- name: Check that an interface has the node's address
   ansible.builtin.assert:
     that: load_balancer__interface | length > 0
     fail_msg: "no interface has the address {{ node_address }}: is node_address right?"
     quiet: true
 
-# TLS needs one, although nobody verifies it: what counts is that HAProxy verifies its clients.
-- name: Make a certificate for HAProxy's metrics
+# TLS requires a server certificate, although no client verifies this one. What matters is that HAProxy verifies its
+# clients.
+- name: Generate a certificate for the HAProxy metrics endpoint
   ansible.builtin.command:
     argv: [openssl, req, -x509, -nodes, -days, "36500", -subj, /CN=metrics,
            -keyout, /etc/haproxy/metrics.pem, -out, /etc/haproxy/metrics.pem]

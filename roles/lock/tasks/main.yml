@@ -1,5 +1,5 @@
 ---
-- name: Refuse a cluster whose control plane another tool runs
+- name: Refuse a control plane that another tool manages
   ansible.builtin.assert:
     that: cluster_layout == 'cpkit' or lock_kubeadm and cluster_layout == 'kubeadm'
     fail_msg: >-
@@ -8,8 +8,8 @@
     quiet: true
   vars: {lock__refusal: refused}
 
-# What later roles ask about the node is read in the same call, as each call of a module takes half a second.
-- name: Take the cluster's lock and read the node's files
+# The same call reads the facts that later roles need, because each module call takes half a second.
+- name: Acquire the cluster lock and read the node's files
   cpkit_lock:
     state: "{{ 'taken' if inventory_hostname in groups['control_plane'] else 'read' }}"
     owner: "{{ lock_owner }}"
@@ -21,14 +21,14 @@
   no_log: true
   failed_when: false
 
-- name: Refuse a machine of another cluster
+- name: Refuse a host that belongs to another cluster
   ansible.builtin.assert:
     that: lock__node.other_cluster is not defined
     fail_msg: "{{ lock__node.msg | default('') }}"
     quiet: true
   vars: {lock__refusal: refused}
 
-- name: Stop unless the lock was taken
+- name: Check that the lock was acquired
   ansible.builtin.assert:
     that: lock__node.files is defined
     fail_msg: "{{ lock__node.msg | default('') }}"

@@ -1,5 +1,5 @@
 ---
-- name: Release the cluster's lock
+- name: Release the cluster lock
   cpkit_lock:
     state: released
     owner: "{{ lock_owner }}"

@@ -1,5 +1,5 @@
 ---
-- name: Install and start the relay of metrics, or remove it
+- name: Configure the metrics relay
   cpkit_files:
     files:
       - {path: /etc/cpkit/metrics_relay.py, content: "{{ lookup('file', 'metrics_relay.py') }}", mode: "0644"}

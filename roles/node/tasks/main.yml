@@ -1,6 +1,6 @@
 ---
-# First, as a registry may refuse them.
-- name: Try the logins of registries, and write them
+# This comes first, because a registry may reject the credentials.
+- name: Test and install the registry credentials
   cpkit_logins:
     path: "{{ cluster__logins }}"
     logins: "{{ containerd_registry_logins }}"
@@ -15,20 +15,20 @@
     - inventory_hostname not in groups['load_balancer'] | default([])
     - containerd_registry_logins | default({}) | length > 0 or cluster__logins in lock__node.registry_files | default([])
 
-- name: Refuse a login that its registry does not accept
+- name: Refuse credentials that the registry rejects
   ansible.builtin.fail:
     msg: "{{ node__logins.msg | default('') }}"
   vars: {lock__refusal: refused}
   when: node__logins is not skipped and node__logins.paths is not defined
 
-- name: Record which cluster the machine belongs to
+- name: Record which cluster the host belongs to
   cpkit_files:
     directories:
       - {path: /etc/cpkit, mode: "0755"}
       - {path: /var/lib/cpkit, mode: "0700"}
     files: "{{ [node__record] + ([] if inventory_hostname in groups['load_balancer'] | default([]) else node__drop_ins) }}"
 
-- name: Create the user that runs etcd
+- name: Create the etcd user
   ansible.builtin.user:
     name: etcd
     system: true

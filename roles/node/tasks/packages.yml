@@ -1,16 +1,16 @@
 ---
-# A machine that has just booted may be busy with updates of its own for minutes.
+# A host that has just booted may be busy with automatic updates for minutes.
 - name: Install packages
   block:
-    - name: Install packages, as soon as no other program does
+    - name: Install packages once the package manager is free
       ansible.builtin.package:
         name: "{{ node_packages }}"
         state: present
         lock_timeout: 300
 
   rescue:
-    # A new machine has no lists of packages, and old lists name versions that mirrors no longer have.
-    - name: Refresh the lists of packages, and install them
+    # A new host has no package index, and a stale index lists versions that mirrors no longer have.
+    - name: Update the package index and install packages
       ansible.builtin.package:
         name: "{{ node_packages }}"
         state: present

@@ -1,7 +1,7 @@
 ---
 node__record: {path: /etc/cpkit/cluster.json, content: "{{ lookup('template', 'cluster.json.j2') }}", mode: "0644"}
-# The machine may have a proxy for all services, which would not reach the cluster's own addresses. These files are not parts
-# of the units, which would be restarted for them in clusters that have no proxy.
+# The host may set a proxy for all services, which could not reach cluster addresses. These settings are drop-ins, because
+# changing the units would restart services even in clusters without a proxy.
 node__without_proxy: |
   # Installed by cpkit. The parts of a cluster reach each other directly.
   [Service]

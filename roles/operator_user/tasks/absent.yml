@@ -1,5 +1,5 @@
 ---
-- name: Take root from the operator's user
+- name: Revoke the operator's sudo access
   ansible.builtin.file:
     path: /etc/sudoers.d/cpkit-operator
     state: absent

@@ -5,9 +5,9 @@
     system: true
     home: /var/lib/cpkit-operator
     shell: /bin/sh
-    password: "*" # none fits; a locked user could not log in by its key either
+    password: "*" # matches no password; a locked account could not log in with its key either
 
-- name: Create the directory of its key
+- name: Create the operator's SSH directory
   ansible.builtin.file:
     path: /var/lib/cpkit-operator/.ssh
     state: directory
@@ -15,8 +15,8 @@
     group: cpkit-operator
     mode: "0700"
 
-# It forwards ports to reach etcd. Its key is of no use from outside the cluster.
-- name: Accept its key from the cluster's own addresses
+# The operator uses port forwarding to reach etcd. Its key does not work from outside the cluster.
+- name: Authorize the operator's SSH key from cluster addresses
   ansible.builtin.copy:
     dest: /var/lib/cpkit-operator/.ssh/authorized_keys
     content: |
@@ -27,8 +27,8 @@
   vars:
     operator_user__addresses: "{{ [cluster_pod_cidr] + (ansible_play_hosts_all | map('extract', hostvars, 'node_address') | sort) }}"
 
-# Ansible's modules run as programs of root, so sudo cannot be narrowed to some commands.
-- name: Let it become root
+# Ansible modules run as arbitrary programs under root, so sudo cannot be limited to specific commands.
+- name: Grant the operator sudo access
   ansible.builtin.copy:
     dest: /etc/sudoers.d/cpkit-operator
     content: |

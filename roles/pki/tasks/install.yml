@@ -1,5 +1,5 @@
 ---
-- name: Install CAs, certificates and kubeconfigs
+- name: Install CAs, certificates, and kubeconfigs
   cpkit_certificates:
     authorities: "{{ pki__signing }}"
     held: "{{ lock__node.files }}"
@@ -9,7 +9,7 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the certificates were not installed
+- name: Check that the certificates were installed
   ansible.builtin.assert:
     that: pki__installed.paths is defined
     fail_msg: "{{ pki__installed.msg | default('') }}"

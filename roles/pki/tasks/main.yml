@@ -1,5 +1,5 @@
 ---
-- name: Read the CAs of the cluster, or create those of a new one
+- name: Read the cluster's CAs, or create them for a new cluster
   cpkit_authorities:
     nodes: "{{ dict(pki__nodes | zip(pki__nodes | map('extract', hostvars, 'lock__node'))) }}"
     joining: "{{ pki__joining }}"
@@ -10,13 +10,13 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the nodes do not have the same CAs
+- name: Check that all nodes have the same CAs
   ansible.builtin.assert:
     that: pki__authorities.files is defined
     fail_msg: "{{ pki__authorities.msg | default('') }}"
     quiet: true
 
-- name: Install what they issue
+- name: Issue and install the certificates
   ansible.builtin.import_tasks: install.yml
   vars:
     pki__signing: "{{ pki__authorities.files }}"

@@ -1,8 +1,8 @@
 ---
-# The nodes whose files were read, and those of them that join a running cluster: etcd has no data there yet.
+# The nodes whose files were read, and the subset that is joining a running cluster and has no etcd data yet.
 pki__nodes: "{{ ansible_play_hosts }}"
 pki__joining: []
-# Who signs for a worker: the CAs that were just read or created, or else what a node of the control plane holds.
+# Worker certificates are signed by the CAs that were just read or created, or else by those on a control-plane node.
 pki__servers: "{{ groups['control_plane'] | map('extract', hostvars) | selectattr('lock__node', 'defined') }}"
 pki__signing: >-
   {{ (pki__servers | selectattr('pki__authorities', 'defined') | map(attribute='pki__authorities.files') | first)

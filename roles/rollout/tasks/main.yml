@@ -1,7 +1,7 @@
 ---
-# Change one node, and undo the change if the node is not healthy with it. What the change replaces is kept until then, so
-# resume.yml can finish or undo a change that was interrupted.
-- name: Change the node, and undo the change on failure
+# Change one node, and roll back if it does not become healthy. Replaced files are kept until then, so that resume.yml can
+# finish or roll back an interrupted change.
+- name: Change the node, and roll back on failure
   block:
     - name: Install the new files
       ansible.builtin.include_role:
@@ -22,13 +22,13 @@
         gate_wait: "{{ rollout_wait | int }}"
       when: not ansible_check_mode and rollout_wait | int > 0
 
-    - name: Remove the files that were replaced
+    - name: Remove the replaced files
       cpkit_rollback:
         path: "{{ rollout_keep }}"
         state: removed
 
   rescue:
-    - name: Undo the change
+    - name: Roll back the change
       ansible.builtin.include_tasks: undo.yml
       vars:
         rollout__restart: "{{ rollout_restart }}"
@@ -37,7 +37,7 @@
       ansible.builtin.include_role:
         name: gate
         apply:
-          ignore_errors: true # the reason why the change failed must be told
+          ignore_errors: true # the original failure must still be reported
       vars:
         gate_stage: after
         gate_wait: "{{ rollout_wait | int }}"

@@ -1,11 +1,11 @@
 ---
-- name: Read which etcd was replaced
+- name: Check whether etcd was replaced
   ansible.builtin.stat:
     path: "{{ rollout_keep }}/opt/cpkit/etcd/current"
   register: rollout__etcd
 
-# The etcd of this node may be what is down.
-- name: Ask every member for the version of the etcd cluster
+# This node's own member may be the one that is down.
+- name: Read the etcd cluster version from every member
   ansible.builtin.uri:
     url: "https://{{ hostvars[item].node_address }}:2379/version"
     ca_path: /etc/kubernetes/pki/etcd/ca.crt
@@ -18,13 +18,13 @@
   failed_when: false
   when: rollout__etcd.stat.exists
 
-- name: Put the previous files back and restart the services that use them
+- name: Restore the previous files and restart their services
   cpkit_rollback:
     path: "{{ rollout_keep }}"
     state: "{{ 'removed' if rollout__etcd_upgraded | bool else 'restored' }}"
     restart: "{{ rollout__restart }}"
   register: rollout__restored
 
-- name: Restart the controllers of kubeadm's that read those files only when they start
+- name: Restart kubeadm controllers to load the restored files
   cpkit_static_pods:
   when: cluster_layout == 'kubeadm'

@@ -1,5 +1,6 @@
 ---
-# Once all members run a new minor, the cluster has its version, and no member starts with the one before.
+# Once all members run a new minor version, the etcd cluster version advances, and no member can start with the previous
+# one.
 rollout__etcd_upgraded: >-
   {{ rollout__etcd.stat.exists and rollout__etcd.stat.lnk_target | basename
      is version(rollout__versions.results | map(attribute='json.etcdcluster', default='0') | max, '<') }}
