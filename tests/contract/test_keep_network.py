@@ -20,6 +20,11 @@ is-active*) echo active ;;
 *) echo $* >>$RESTARTED ;;
 esac
 """
+# Fails once on request.
+NFT = """#!/bin/sh
+[ "$1" = list ] && rm "$RESTARTED.fail" 2>/dev/null && exit 1
+PATH=${PATH#*:} exec nft "$@"
+"""
 # As kube-proxy and flannel leave them, with one other node.
 WRITTEN = """
 ip link set lo up
@@ -42,12 +47,15 @@ exec "$@"
         ("nft flush ruleset", "flannel", {"kube-proxy"}),
         ("ip route flush dev flannel.1", "", {"flannel"}),
         ("nft delete table ip kube-proxy", "", {"kube-proxy"}),
+        ("touch $RESTARTED.fail; nft delete table ip kube-proxy", "", {"kube-proxy"}),
     ],
 )
 def test_what_was_deleted_is_written_again(tmp_path: Path, command: str, starting: str, restarted: set[str]) -> None:
     systemctl, told = tmp_path / "systemctl", tmp_path / "restarted"
     systemctl.write_text(SERVICES)
     systemctl.chmod(0o755)
+    (tmp_path / "nft").write_text(NFT)
+    (tmp_path / "nft").chmod(0o755)
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RESTARTED": str(told)}
     environment["STARTING"] = starting
     argv = ["unshare", "--net", "sh", "-ec", WRITTEN, "sh", sys.executable, str(KEEPER)]
@@ -56,7 +64,7 @@ def test_what_was_deleted_is_written_again(tmp_path: Path, command: str, startin
         inside = ["nsenter", "--net", "--target", str(keeper.pid), "sh", "-c"]
         try:
             assert "looking after" in keeper.stdout.readline()
-            subprocess.run([*inside, command], check=True)
+            subprocess.run([*inside, command], env=environment, check=True)
             assert wait_for(told.exists, bool, timeout=20)
         finally:
             keeper.kill()

@@ -4,6 +4,8 @@
 looks after what it has written: kube-proxy writes all of it again once an hour, and flannel never.
 """
 
+from __future__ import annotations
+
 import re
 import select
 import socket
@@ -17,20 +19,31 @@ DEVICE = "flannel.1"
 # What the kernel tells of each change: a family of netlink's messages, and the group as a bit.
 ROUTES, RULES = (socket.NETLINK_ROUTE, 1 << 6), (12, 1 << 6)
 PAUSE = 2.0  # seconds; both programs write much in a row
+COMMAND_TIMEOUT = 30.0  # seconds
 
 
-def read(*argv: str) -> str:
-    return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+def read(*argv: str) -> str | None:
+    """A command's output, or None if it failed or hung. A failure does not mean that anything was deleted."""
+    try:
+        return subprocess.run(argv, capture_output=True, text=True, check=True, timeout=COMMAND_TIMEOUT).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
 
 
 def read_tables() -> set[str]:
-    return TABLES.keys() & set(read("nft", "list", "tables", "ip").split())
+    while (listing := read("nft", "list", "tables", "ip")) is None:
+        print("cannot list the nftables tables: retrying", flush=True)
+        time.sleep(PAUSE)
+    return TABLES.keys() & set(listing.split())
 
 
 def read_unreachable() -> set[str]:
     """The nodes that flannel knows and has no route to."""
-    nodes = re.findall(r"^\S+", read("ip", "neighbour", "show", "dev", DEVICE, "nud", "permanent"), re.MULTILINE)
-    return set(nodes) - set(re.findall(r" via (\S+)", read("ip", "route", "show", "dev", DEVICE)))
+    neighbors = read("ip", "neighbour", "show", "dev", DEVICE, "nud", "permanent")
+    routes = read("ip", "route", "show", "dev", DEVICE)
+    if neighbors is None or routes is None:
+        return set()
+    return set(re.findall(r"^\S+", neighbors, re.MULTILINE)) - set(re.findall(r" via (\S+)", routes))
 
 
 def listen(family: int, groups: int) -> socket.socket:

@@ -1,4 +1,15 @@
 ---
+- name: Install and start the network monitor
+  cpkit_files:
+    files:
+      - {path: /etc/cpkit/keep_network.py, content: "{{ lookup('file', 'keep_network.py') }}", mode: "0644"}
+      - path: /etc/systemd/system/cpkit-network.service
+        content: "{{ lookup('file', 'cpkit-network.service') }}"
+        mode: "0644"
+    unit: cpkit-network.service
+    start: "{{ cluster__start }}"
+    on_change: restart # no traffic depends on it
+
 - name: Install and start kube-proxy
   cpkit_files:
     files:
@@ -7,10 +18,6 @@
       - path: /etc/systemd/system/kube-proxy.service
         content: "{{ lookup('template', 'kube-proxy.service.j2') }}"
         mode: "0600"
-      - {path: /etc/cpkit/keep_network.py, content: "{{ lookup('file', 'keep_network.py') }}", mode: "0644"}
-      - path: /etc/systemd/system/cpkit-network.service
-        content: "{{ lookup('file', 'cpkit-network.service') }}"
-        mode: "0644"
     unit: kube-proxy.service
     start: "{{ cluster__start }}"
     on_change: "{{ cluster__on_change }}"
