@@ -368,6 +368,7 @@ CLIENTS = {
 }
 KUBELET_UNITS = ("containerd", "kubelet", "kube-proxy", "flannel")  # on every node but load balancers
 POLICY_UNIT, RELAY_UNIT = "cpkit-policy", "cpkit-metrics"  # on those, where the inventory asks for them
+GUARD_UNIT = "cpkit-pod-guard"  # wherever flannel runs; its table has the same name
 UNITS: dict[str, tuple[str, ...]] = {
     "control_plane": ("etcd", "kube-apiserver", *CONTROLLERS),
     "load_balancer": ("haproxy", "keepalived"),
@@ -782,6 +783,27 @@ def overruled() -> list[str]:
     return [name for name, lost in gone.items() if lost]
 
 
+def pod_guard() -> str:
+    """Return the state of the rules that keep Pods from injecting VXLAN packets and spoofing addresses."""
+    if not Path(f"/etc/systemd/system/{GUARD_UNIT}.service").exists():
+        return "not installed"
+    if " drop" not in run("nft", "list", "table", "ip", GUARD_UNIT):
+        return "no rules"
+    return "active" if run("systemctl", "is-active", GUARD_UNIT) else "stopped"
+
+
+def policy_status(path: str = f"/run/{POLICY_UNIT}/status/status.json") -> Facts | None:
+    """Read the NetworkPolicy controller's heartbeat and rejected policies. Earlier releases write no status."""
+    if not (text := read_text(path)):
+        return None
+    status = json.loads(text)
+    return {
+        "heartbeat_age": time.monotonic() - status["heartbeat"],
+        "rejected": status["rejected"],
+        "rejected_count": status["rejected_count"],
+    }
+
+
 def ask_dns(server: str, name: str) -> str:
     """Ask the cluster's DNS for the address of a name; return why there is none."""
     if not Path(CONFIG, "kubelet.conf").exists():
@@ -1012,7 +1034,7 @@ FILTERS = {"ufw-": "ufw", "firewalld": "firewalld", "DOCKER": "docker"}
 REJECT = {"xt": {"type": "target", "name": "REJECT"}}  # as iptables writes it
 
 
-OWN_TABLES = {"kube-proxy", "flannel-ipv4", "flannel-ipv6", POLICY_UNIT}  # may be large, and let Pods through
+OWN_TABLES = {"kube-proxy", "flannel-ipv4", "flannel-ipv6", POLICY_UNIT, GUARD_UNIT}  # these let Pods through
 
 
 def list_filters(*what: str) -> list[Facts]:
@@ -1171,6 +1193,8 @@ def health(
         tasks["overruled", ""] = overruled
         tasks["policy_rules", ""] = lambda: POLICY_UNIT in run("nft", "list", "tables", "ip").split()
         tasks["policy_trouble", ""] = lambda: max(map(read_text, Path("/run", POLICY_UNIT).glob("*")), default="")[:300]
+        tasks["policy_status", ""] = policy_status
+        tasks["pod_guard", ""] = pod_guard
         tasks["dropped_forwards", ""] = dropped_forwards
         tasks["connections", ""] = connections
         tasks["pods_lack_dns", ""] = partial(pods_lack_dns, runs.kubelet_config)

@@ -165,6 +165,15 @@ class IssuerAnswer:
 
 
 @dataclass(frozen=True)
+class PolicyStatus:
+    """What a node's NetworkPolicy controller reports about itself."""
+
+    heartbeat_age: float = 0.0  # seconds since its main loop last ran
+    rejected: tuple[str, ...] = ()  # "namespace/name: reason" for the first few policies that allow nothing
+    rejected_count: int = 0
+
+
+@dataclass(frozen=True)
 class Host:
     """Everything one agent run learnt of its node."""
 
@@ -203,6 +212,8 @@ class Host:
     overruled: tuple[str, ...] = ()  # programs whose rules or routes something else has deleted
     policy_rules: bool | None = None  # whether the rules of NetworkPolicies are written
     policy_trouble: str = ""  # why they do not follow the API
+    policy_status: PolicyStatus | None = None  # None without a controller, or with one from an earlier release
+    pod_guard: str = ""  # active, stopped, no rules or not installed; empty if it was not read
     issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
     without_kubelet: bool = False  # whether the control plane runs here alone, as cpkit's first release installed it
     earlier_timers: tuple[str, ...] = ()  # of that release, which renew certificates and take backups on the nodes

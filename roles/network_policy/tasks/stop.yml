@@ -1,10 +1,15 @@
 ---
-- name: Stop what enforces NetworkPolicies
+- name: Stop the NetworkPolicy controller
   cpkit_retire:
     units: [cpkit-policy.service]
 
-# They outlast the service, and would cut off new Pods.
-- name: Delete its rules
+# The rules outlive the service, and would block new Pods.
+- name: Delete the NetworkPolicy rules
   ansible.builtin.command:
     argv: [nft, "add table ip cpkit-policy; delete table ip cpkit-policy"]
   changed_when: true
+
+- name: Delete the saved NetworkPolicy rules
+  ansible.builtin.file:
+    path: /var/lib/cpkit-policy
+    state: absent
