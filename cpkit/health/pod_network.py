@@ -6,10 +6,11 @@ from ipaddress import IPv4Network
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
-from cpkit.snapshot.agent import POLICY_UNIT
+from cpkit.snapshot.agent import GUARD_UNIT, POLICY_UNIT
 from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
 
 FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections
+POLICY_STALLED = 30.0  # seconds without a heartbeat; systemd restarts the controller after 60
 DNS_HINT = "See: kubectl --namespace kube-system get pods --selector k8s-app=kube-dns"
 ALLOW = {
     "ufw": "`ufw route allow from {pods} && ufw route allow to {pods}`",
@@ -69,7 +70,7 @@ def routes(seen: NodeSeen) -> Iterator[Verdict]:
 
 @check("node.policies", own=True)
 def policies(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every Node that answers enforces NetworkPolicies as the API has them, or none if the inventory does not ask."""
+    """Every node's NetworkPolicy controller is running and up to date and has rejected no policy, if it is enabled."""
     wanted, hosts = snapshot.plan.network_policy, {name: node.host for name, node in snapshot.kubelets.items()}
     if hosts and not any(hosts.values()):
         yield unknown("no Node has answered", NODE_HINT)
@@ -86,8 +87,47 @@ def _policies(name: str, host: Host, *, wanted: bool) -> Iterator[Verdict]:
         yield warn(text, "Run cpkit reconfigure.", node=name)
     elif unit and host.policy_rules is False:
         yield warn("NetworkPolicies are not enforced: it has no rules for them", logs, node=name)
-    elif unit and (why := host.policy_trouble if unit.running else f"{POLICY_UNIT} does not run"):
-        yield warn(f"the rules of NetworkPolicies do not follow the Pods: {why}", logs, node=name)
+    elif unit and (why := _policy_trouble(host) if unit.running else f"{POLICY_UNIT} is not running"):
+        yield warn(f"NetworkPolicy rules are not being updated: {why}", logs, node=name)
+    if unit and (status := host.policy_status) and status.rejected:
+        shown = status.rejected[:3]
+        more = f"; and {status.rejected_count - len(shown)} more" if status.rejected_count > len(shown) else ""
+        text = f"rejected NetworkPolicies isolate their Pods and allow nothing: {'; '.join(shown)}{more}"
+        yield warn(text, f"Fix or simplify these policies. {logs}", node=name)
+
+
+def _policy_trouble(host: Host) -> str:
+    if host.policy_status and host.policy_status.heartbeat_age > POLICY_STALLED:
+        return f"{POLICY_UNIT} has been stalled for {host.policy_status.heartbeat_age:.0f} s"
+    if why := host.missing.get("policy_status"):
+        return f"cannot read the status of {POLICY_UNIT}: {why}"
+    return host.policy_trouble
+
+
+@check("node.pod_guard", own=True)
+def pod_guard(snapshot: Snapshot) -> Iterator[Verdict]:
+    """On flannel clusters, every node keeps its Pods from injecting VXLAN packets and spoofing addresses."""
+    hosts = {name: node.host for name, node in snapshot.kubelets.items() if node.host}
+    if snapshot.kubelets and not hosts:
+        yield unknown("no node responded", NODE_HINT)
+    elif snapshot.plan.pod_network != "flannel":
+        yield ok("left to the CNI plugin")
+    else:
+        problems = [problem for name, host in hosts.items() for problem in _pod_guard(name, host)]
+        yield from problems or [ok("Pods cannot inject VXLAN packets or spoof addresses")]
+
+
+def _pod_guard(name: str, host: Host) -> Iterator[Verdict]:
+    exposed = "Pods can inject VXLAN packets and spoof addresses"
+    restart = f"On {name}: systemctl restart {GUARD_UNIT}; journalctl -u {GUARD_UNIT}"
+    if host.pod_guard == "not installed":
+        yield warn(f"{exposed}: {GUARD_UNIT} is not installed", "Run cpkit reconfigure.", node=name)
+    elif host.pod_guard == "no rules":
+        yield warn(f"{exposed}: the rules of {GUARD_UNIT} are missing", restart, node=name)
+    elif host.pod_guard == "stopped":
+        yield warn(f"{GUARD_UNIT} is not running, so its rules would not be restored", restart, node=name)
+    elif why := host.missing.get("pod_guard"):
+        yield warn(f"cannot read the state of {GUARD_UNIT}: {why}", "Run the check again.", node=name)
 
 
 @node_check("node.connections", scope="kubelet")

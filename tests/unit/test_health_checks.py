@@ -138,15 +138,22 @@ def issuer(**answer: Any) -> Edit:
     return lambda raw: host(raw, "cp2").update(issuers={"https://a.example": answer})
 
 
-def enforcing(*, rules: bool = True, **state: str) -> Edit:
+def enforcing(*, rules: bool = True, status: Raw | None = None, **state: str) -> Edit:
     """The inventory asks for NetworkPolicies, and wk1 alone has their service."""
 
     def edit(raw: Raw) -> None:
         raw["plan"]["network_policy"] = True
         units = host(raw, "wk1")["units"]
         host(raw, "wk1").update(policy_rules=rules, units=units | {"cpkit-policy": units["kubelet"] | state})
+        host(raw, "wk1").update(policy_status=status)
 
     return edit
+
+
+@pytest.mark.parametrize("status", [None, {"heartbeat_age": 2}], ids=["earlier release", "current"])
+def test_a_working_policy_controller_is_not_reported(status: Raw | None) -> None:
+    findings = judge(snapshot_with(enforcing(status=status)), ["node.policies"])
+    assert "wk1" not in {finding.node for finding in findings}
 
 
 CASES: list[tuple[str, str, str, str, Edit]] = [
@@ -154,7 +161,12 @@ CASES: list[tuple[str, str, str, str, Edit]] = [
     ("api.issuers", "warn", "cp2", "not trusted", issuer(problem="is not trusted", wrong=True)),
     ("node.policies", "warn", "cp1", "does not enforce NetworkPolicies yet", enforcing()),
     ("node.policies", "warn", "wk1", "no rules", enforcing(rules=False)),
-    ("node.policies", "warn", "wk1", "do not follow the Pods", enforcing(state="failed", sub="failed")),
+    ("node.policies", "warn", "wk1", "not running", enforcing(state="failed", sub="failed")),
+    ("node.policies", "warn", "wk1", "45 s", enforcing(status={"heartbeat_age": 45})),
+    ("node.policies", "warn", "wk1", "x/big", enforcing(status={"rejected": ["x/big: why"], "rejected_count": 9})),
+    ("node.pod_guard", "warn", "wk1", "not installed", lambda raw: host(raw, "wk1").update(pod_guard="not installed")),
+    ("node.pod_guard", "warn", "cp2", "missing", lambda raw: host(raw, "cp2").update(pod_guard="no rules")),
+    ("node.pod_guard", "warn", "wk1", "not running", lambda raw: host(raw, "wk1").update(pod_guard="stopped")),
     ("etcd.members", "warn", "cp2", "no vote yet", status("cp2", learner=True)),
     ("etcd.members", "fail", "cp1", "never started", etcd_member(0, name="")),
     ("etcd.members", "fail", "", "not in the inventory", unknown_member),

@@ -1,4 +1,21 @@
 ---
+- name: Install and start the Pod guard
+  cpkit_files:
+    directories:
+      - {path: /etc/cpkit/pod-guard, mode: "0755"}
+    files:
+      - path: /etc/cpkit/pod-guard/nft_table.py
+        content: "{{ lookup('file', role_path ~ '/../network_policy/files/nft_table.py') }}"
+        mode: "0644"
+      - {path: /etc/cpkit/pod-guard/rules.nft, content: "{{ lookup('template', 'pod-guard.nft.j2') }}", mode: "0644"}
+      - path: /etc/systemd/system/cpkit-pod-guard.service
+        content: "{{ lookup('file', 'cpkit-pod-guard.service') }}"
+        mode: "0644"
+    unit: cpkit-pod-guard.service
+    start: "{{ cluster__start }}"
+    on_change: restart # its rules stay loaded
+  when: cluster_pod_network == 'flannel'
+
 - name: Install and start flannel
   cpkit_files:
     files:

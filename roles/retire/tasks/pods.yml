@@ -42,6 +42,12 @@
   changed_when: retire__stopped.rc == 0
   failed_when: retire__stopped.rc != 0 and 'not found' not in retire__stopped.stderr # a sandbox takes its containers along
 
+- name: Delete the Pod guard's rules
+  ansible.builtin.command:
+    argv: [nft, "add table ip cpkit-pod-guard; delete table ip cpkit-pod-guard"]
+  changed_when: true
+  when: "'cpkit-pod-guard' in lock__node.own_units | default([])"
+
 - name: List what is mounted for Pods
   ansible.builtin.command: findmnt --raw --noheadings --output TARGET
   register: retire__mounts

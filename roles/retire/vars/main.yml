@@ -2,7 +2,13 @@
 retire__serving: [kube-scheduler.service, kube-controller-manager.service, kube-apiserver.service]
 retire__balancing: [keepalived.service, haproxy.service]
 retire__running_pods:
-  [cpkit-network.service, kubelet.service, kube-proxy.service, flannel.service, cpkit-policy.service, cpkit-metrics.service]
+  - cpkit-network.service
+  - kubelet.service
+  - kube-proxy.service
+  - flannel.service
+  - cpkit-policy.service
+  - cpkit-pod-guard.service
+  - cpkit-metrics.service
 retire__ctr: "{{ retire__containerd.files[0].path }} --namespace k8s.io"
 # The system's own containerd stays, as something else may use it.
 retire__runtime: "{{ ['containerd.service'] if lock__node.own_runtime | default(false) else [] }}"
