@@ -70,4 +70,4 @@ def test_what_was_deleted_is_written_again(tmp_path: Path, command: str, startin
             keeper.kill()
     words = told.read_text().split()
     assert words[:2] == ["try-restart", "--no-block"]
-    assert {*words[2:]} == restarted
+    assert words[2:] == sorted(restarted)  # kube-proxy is last, because its restart ends the monitor

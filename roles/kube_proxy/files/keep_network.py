@@ -72,7 +72,9 @@ def main() -> None:
         lost = {name for name in lost if read("systemctl", "is-active", name) == "active\n"}
         if lost:
             print(f"something has deleted what {' and '.join(sorted(lost))} had written: restarting", flush=True)
-            subprocess.run(["systemctl", "try-restart", "--no-block", *lost], check=False)
+            # Restarting kube-proxy stops this service, and with it systemctl, so kube-proxy must come last.
+            units = sorted(lost, key=lambda name: name == "kube-proxy")
+            subprocess.run(["systemctl", "try-restart", "--no-block", *units], check=False)
 
 
 if __name__ == "__main__":
