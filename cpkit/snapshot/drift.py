@@ -117,7 +117,8 @@ def _edits(path: str, rendering: Rendering, config: KubeadmConfig) -> Iterator[E
     predates_config = rendering.modified.get(path, 0.0) < source.modified
     for edit in find_edits(actual, rendered):
         # A new patch, or an addition to the ConfigMap, has just not reached the node yet.
-        pending = edit.actual == unpatched.get(edit.setting, ()) or (predates_config and not edit.actual)
+        configured = not edit.setting.startswith("-") or edit.setting.lstrip("-") in source.text
+        pending = edit.actual == unpatched.get(edit.setting, ()) or (predates_config and configured and not edit.actual)
         if not pending and not any(word in edit.setting for word in unknown):
             yield edit
 

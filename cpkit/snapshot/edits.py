@@ -31,7 +31,8 @@ _VARIES = re.compile(
     )
 )
 # Values in the kubelet's configuration that mean the same as no value. Each version writes out different ones.
-_UNSET = re.compile(r".*: (0s)?|logging\..*: 0|readOnlyPort: 0")
+# An empty resolvConf does not: it keeps the node's DNS settings from Pods.
+_UNSET = re.compile(r"(?!resolvConf:).*: (0s)?|logging\..*: 0|readOnlyPort: 0")
 _SECONDS = {"h": 3600, "m": 60, "s": 1, "ms": 0.001}
 _DURATION = r"(\d+(?:\.\d+)?)(ms|h|m|s)"
 

@@ -96,6 +96,19 @@ def test_an_addition_to_the_configuration_is_no_edit_on_nodes_that_predate_it(no
     assert edits(node) == {"config.yaml": ["+ maxPods: 250"]}
 
 
+def test_a_deleted_flag_is_an_edit_even_if_the_configuration_changed_later(node):
+    node.install()
+    node.edit("etcd.yaml", COUNT, "")
+    node.cluster = {"scheduler": {"extraArgs": [{"name": "v", "value": "2"}]}}
+    assert edits(node, modified=time.time() + 60) == {"etcd.yaml": ["+ - --snapshot-count=10000"]}
+
+
+def test_an_empty_resolv_conf_is_an_edit(node):
+    node.install()
+    node.edit("config.yaml", KIND, f'{KIND}resolvConf: ""\n')
+    assert "- resolvConf:" in edits(node)["config.yaml"]
+
+
 def test_what_joined_nodes_and_older_versions_of_kubeadm_have_is_no_edit(node):
     node.install()
     node.edit("etcd.yaml", "--initial-cluster=", "--initial-cluster-state=existing\n    - --initial-cluster=cp0=x,")
