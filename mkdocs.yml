@@ -74,6 +74,7 @@ nav:
       - docs/reference/python-api.md
       - docs/reference/files.md
       - docs/ports.md
+      - docs/downloads.md
       - docs/machines.md
       - docs/compatibility.md
       - CHANGELOG.md

@@ -17,7 +17,7 @@ WRITERS = 6  # two for each API server
 
 
 def measure_failover(cluster: Cluster) -> Iterator[Row]:
-    """Power off the etcd leader, then the load balancer with the virtual IP, then freeze an etcd follower.
+    """Powers off the etcd leader, then the load balancer with the virtual IP, and then freezes an etcd follower.
 
     Clients send ten requests per second through the endpoint, each on a new connection. A gap is a period in which no
     client gets a response.

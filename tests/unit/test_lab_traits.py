@@ -25,7 +25,7 @@ def test_an_unknown_one_is_refused_with_the_names_there_are() -> None:
 
 
 def test_the_page_of_machines_has_each_of_them() -> None:
-    works, refuses = PAGE.read_text().split("## What `cpkit preflight` refuses")
+    works, refuses = PAGE.read_text().split("## Unsupported host configurations")
     assert re.findall(r"^\| `(\S+)` \|", works, re.MULTILINE) == [*harmless()]
     assert sorted(re.findall(r"^(?:\| )?`(\S+)` ", refuses, re.MULTILINE)) == [*refused()]
 
