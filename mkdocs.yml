@@ -47,6 +47,7 @@ nav:
       - docs/operator.md
       - docs/ci.md
       - docs/ansible.md
+      - docs/kubeadm.md
       - docs/kubeadm-join.md
   - Runbooks:
       - docs/runbooks/upgrade.md

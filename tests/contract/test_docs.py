@@ -94,6 +94,7 @@ def text_of(*directories):
 def test_pages_that_the_source_refers_to_exist():
     source = text_of("cpkit", "roles", "playbooks", "inventories", "bench", "scripts") + (ROOT / "Makefile").read_text()
     references = set(re.findall(r"(?<![\w/.])(docs/[\w/-]+\.\w+)(?:#([\w-]+)|, ([A-Z][a-z]*(?: [a-z]+)*))?", source))
+    references |= {(path, "", heading) for heading, path in re.findall(r'"([A-Z][\w ]+)" in (docs/\S+\.md)', source)}
     assert references
     for path, anchor, heading in references:
         assert (ROOT / path).exists(), path

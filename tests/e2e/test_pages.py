@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long(minutes=15)
 MACHINES = {11: "cp1", 12: "cp2", 13: "cp3", 14: "sp1", 21: "lb1", 22: "lb2", 31: "wk1", 32: "wk2"}
 # These need machines, files, servers or a state that this cluster does not have, or run until they are stopped.
 NEEDS_MORE = re.compile(
-    r"cp4|wk3|=|NAME|example\.org|…|--oidc|--recover-expired|--address|--csr-dir|backup open|finalize"
+    r"cp4|wk3|=|NAME|example\.org|…|--oidc|--recover-expired|--address|--csr-dir|backup open|finalize|etcd recover"
 )
 OF_LABS = ("ansible_ssh", "kubelet_config", "kube_proxy_config")
 CHANGES = re.compile(r"(node|reconfigure|reset|restore|rotate-certs|upgrade rolling) ")

@@ -31,7 +31,7 @@ DISCARD = "To lose them, pass --discard-changes."
 MOVE_DATA = (
     "Set etcd.local.dataDir to the directory that etcd uses, if that is the same on every node:\n"
     "  kubectl edit configmap kubeadm-config --namespace kube-system\n"
-    '  Otherwise move the data back, one node at a time: see "A moved etcd data directory" in docs/adopt.md.'
+    '  Otherwise move the data back, one node at a time: see "A moved etcd data directory" in docs/kubeadm.md.'
 )
 
 
