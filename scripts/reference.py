@@ -312,7 +312,8 @@ PAGES: Mapping[str, Callable[[], Blocks]] = {
 
 
 def render(name: str) -> str:
-    return "\n\n".join(filter(None, [HEADER, *PAGES[name]()])) + "\n"
+    title, *blocks = filter(None, PAGES[name]())
+    return "\n\n".join([title, HEADER, *blocks]) + "\n"
 
 
 if __name__ == "__main__":
