@@ -1,5 +1,5 @@
 ---
-- name: Refuse to abort on only some of the nodes
+- name: Check that the abort includes all nodes
   ansible.builtin.assert:
     that: ansible_play_hosts | sort == groups['control_plane'] | difference(etcd_restore_lost) | sort
     fail_msg: >-
@@ -19,7 +19,7 @@
     stage: aborting
     restore: "{{ etcd_restore_id }}"
 
-- name: Put the old data back in place
+- name: Restore the old data
   cpkit_restore:
     stage: reverted
     restore: "{{ etcd_restore_id }}"

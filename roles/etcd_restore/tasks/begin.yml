@@ -1,5 +1,5 @@
 ---
-- name: Record that a restore begins
+- name: Record the start of the restore
   cpkit_restore:
     stage: begun
     restore: "{{ etcd_restore_id }}"

@@ -1,5 +1,5 @@
 ---
-- name: Install the CAs and keys of the backup
+- name: Install the CAs and keys from the backup
   cpkit_files:
     files: "{{ lookup('cpkit', 'secret_files', descriptor=etcd_restore_files_descriptor) }}"
     directories:
@@ -10,7 +10,7 @@
   no_log: true
   failed_when: false
 
-- name: Stop if the keys were not installed
+- name: Check that the keys were installed
   ansible.builtin.assert:
     that: etcd_restore__keys.paths is defined
     fail_msg: "{{ etcd_restore__keys.msg | default('') }}"

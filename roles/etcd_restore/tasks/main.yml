@@ -1,7 +1,7 @@
 ---
-# Nothing that runs is touched until every node holds the new data. Each task is over on all nodes before the next one
-# begins on any; that is what keeps a member from starting on new data while another could start on old.
-- name: Refuse to restore only some of the nodes
+# No running service is touched until every node has the restored data. Each task finishes on all nodes before the next one
+# starts. This ensures that no member starts with the restored data while another could start with the old data.
+- name: Check that the restore includes all nodes
   ansible.builtin.assert:
     that: ansible_play_hosts | sort == groups['control_plane'] | difference(etcd_restore_lost) | sort
     fail_msg: >-
@@ -12,7 +12,7 @@
 - name: Begin the restore
   ansible.builtin.import_tasks: begin.yml
 
-- name: Put etcdutl on the nodes of a kubeadm cluster
+- name: Install etcdutl on kubeadm nodes
   cpkit_binaries:
     kubernetes: "{{ cluster__kubernetes }}"
     etcd: "{{ cluster__etcd }}"
@@ -29,22 +29,22 @@
     folder: "{{ etcd_restore_folder }}"
     key_descriptor: "{{ etcd_restore_key_descriptor }}"
 
-- name: Create the new data beside the old
+- name: Restore the snapshot next to the old data
   cpkit_restore:
     stage: prepared
     restore: "{{ etcd_restore_id }}"
 
-- name: Stop the controllers and the API servers and keep all services from starting
+- name: Stop the controllers and the API servers, and block service restarts
   cpkit_restore:
     stage: quiet
     restore: "{{ etcd_restore_id }}"
 
-- name: Stop etcd and replace the old data by the new
+- name: Stop etcd and switch to the restored data
   cpkit_restore:
     stage: switched
     restore: "{{ etcd_restore_id }}"
 
-- name: Start etcd with the new data, which cannot be rolled back
+- name: Start etcd with the restored data
   cpkit_restore:
     stage: started
     restore: "{{ etcd_restore_id }}"

@@ -2,8 +2,8 @@
 - name: Install the new kubeadm
   ansible.builtin.include_tasks: main.yml
 
-# An interrupted run may have come this far, and the second node goes on from there.
-- name: Read which version the cluster is being upgraded to
+# An interrupted run may already have reached this point, and the second node continues from there.
+- name: Read the target version of the cluster upgrade
   ansible.builtin.command:
     argv:
       - kubectl
@@ -16,7 +16,7 @@
   register: kubeadm__configuration
   changed_when: false
 
-- name: Upgrade the control plane of the node
+- name: Upgrade the node's control plane with kubeadm
   ansible.builtin.command:
     argv: >-
       {{ ['kubeadm', 'upgrade'] + (['node'] if kubeadm__begun else ['apply', 'v' ~ cluster__kubernetes, '--yes'])
@@ -27,7 +27,7 @@
   changed_when: true
   failed_when: false
 
-- name: Stop if kubeadm did not
+- name: Check that kubeadm succeeded
   ansible.builtin.assert:
     that: kubeadm__upgraded.rc == 0
     fail_msg: "kubeadm upgrade: {{ kubeadm__upgraded.stderr | regex_findall(kubeadm__error) | join('; ') or kubeadm__upgraded.stderr }}"

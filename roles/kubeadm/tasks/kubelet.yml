@@ -1,12 +1,12 @@
 ---
-- name: Install the new programs
+- name: Install the new binaries
   ansible.builtin.include_tasks: main.yml
 
-- name: Have kubeadm write the kubelet's configuration
+- name: Update the kubelet configuration with kubeadm
   ansible.builtin.command:
     argv: "{{ ['kubeadm', 'upgrade', 'node'] + kubeadm_upgrade_args }}"
   changed_when: true
-  when: inventory_hostname not in groups['control_plane'] # there it has, with the control plane
+  when: inventory_hostname not in groups['control_plane'] # on control-plane nodes, the control plane upgrade did this
 
 - name: Restart the kubelet
   ansible.builtin.systemd_service:
@@ -14,9 +14,9 @@
     state: restarted
     daemon_reload: true
 
-# A kubelet of another minor replaces them some seconds after its start. Until then the old ones pass every check, and the API
-# has their state: only the kubelet knows.
-- name: Wait until the kubelet's static Pods are ready
+# A kubelet with a new minor version recreates the static Pods a few seconds after it starts. Until then, the old Pods pass
+# every check and the API reports their status, so ask the kubelet directly.
+- name: Wait until the static Pods are ready
   ansible.builtin.command:
     argv:
       - kubectl
@@ -26,15 +26,15 @@
       - --raw=/api/v1/nodes/{{ inventory_hostname }}/proxy/pods
   environment: {NO_PROXY: "*"}
   register: kubeadm__pods
-  until: kubeadm__pods_ready or kubeadm__pods.attempts > 100 # otherwise this task would fail, and no_log hide why
+  until: kubeadm__pods_ready or kubeadm__pods.attempts > 100 # otherwise no_log would hide the reason for a failure
   retries: "{{ 100 * cluster_timeout_scale }}"
   delay: 2
-  no_log: true # the environment of a Pod may have passwords
+  no_log: true # a Pod's environment may contain passwords
   changed_when: false
   failed_when: false
   when: inventory_hostname in groups['control_plane']
 
-- name: Stop if they are not
+- name: Check that the static Pods are ready
   ansible.builtin.assert:
     that: kubeadm__pods_ready
     fail_msg: "the control plane is not ready with the new kubelet: {{ kubeadm__pods.stderr or 'see journalctl -u kubelet' }}"

@@ -1,6 +1,6 @@
 ---
-# That of a run which was killed goes on. A second one would take its half-replaced manifests for those to return to.
-- name: Wait until no other kubeadm runs on the node
+# kubeadm keeps running if cpkit is killed. A second kubeadm would save the half-replaced manifests as its rollback state.
+- name: Wait for other kubeadm processes to exit
   ansible.builtin.command:
     argv: [pgrep, --exact, --euid=0, kubeadm]
   register: kubeadm__other
@@ -10,7 +10,7 @@
   changed_when: false
   failed_when: kubeadm__other.rc != 1
 
-- name: Have the new programs at hand
+- name: Stage the new binaries
   ansible.builtin.include_tasks: prepare.yml
 
 - name: Install the packages # noqa: command-instead-of-module
@@ -23,8 +23,8 @@
   changed_when: "'0 upgraded, 0 newly installed' not in kubeadm__installed.stdout"
   when: kubeadm__form == 'deb'
 
-# Otherwise the next update of the system would upgrade them, in any order.
-- name: Hold them at that version
+# Otherwise the next system update would upgrade them in an arbitrary order.
+- name: Hold the packages at the new version
   ansible.builtin.dpkg_selections:
     name: "{{ item }}"
     selection: hold
@@ -39,7 +39,7 @@
   changed_when: "'Nothing to do' not in kubeadm__installed.stdout"
   when: kubeadm__form == 'rpm'
 
-- name: Find the programs that the node uses
+- name: Find the installed binaries
   ansible.builtin.find:
     paths: "{{ kubeadm__folders }}"
     patterns: "{{ kubeadm__programs }}"
@@ -47,7 +47,7 @@
   register: kubeadm__found
   when: kubeadm__form == 'files'
 
-- name: Replace them
+- name: Replace the installed binaries
   ansible.builtin.copy:
     remote_src: true
     src: "/opt/cpkit/{{ item | basename }}/{{ cluster__kubernetes }}/{{ item | basename }}"

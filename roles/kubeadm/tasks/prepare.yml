@@ -1,5 +1,5 @@
 ---
-- name: Find out whether kubeadm came in a package
+- name: Check whether kubeadm was installed from a package
   ansible.builtin.command:
     argv: "{{ item }}"
   loop:
@@ -9,7 +9,7 @@
   changed_when: false
   failed_when: false
 
-- name: Fetch the new RPM packages # noqa: command-instead-of-module
+- name: Download the new RPM packages # noqa: command-instead-of-module
   ansible.builtin.command:
     argv: "{{ kubeadm__dnf + ['--refresh', '--downloadonly'] + kubeadm__rpms }}"
   register: kubeadm__fetched
@@ -17,7 +17,7 @@
   failed_when: false
   when: kubeadm__form == 'rpm'
 
-- name: Stop if they cannot be had
+- name: Check that the RPM packages were downloaded
   ansible.builtin.assert:
     that: kubeadm__fetched.rc == 0
     fail_msg: >-
@@ -26,21 +26,21 @@
     quiet: true
   when: kubeadm__form == 'rpm'
 
-# Ansible's module needs python3-apt, which a machine without Debian's own repositories does not get.
-- name: Refresh its lists of packages # noqa: command-instead-of-module
+# The apt module needs python3-apt, which a host without Debian's own repositories cannot install.
+- name: Update the APT package index # noqa: command-instead-of-module
   ansible.builtin.command:
     argv: [apt-get, update, "--option=DPkg::Lock::Timeout=300"]
   changed_when: false
   when: kubeadm__form == 'deb'
 
-- name: Read which versions its repositories have
+- name: List the available kubeadm versions
   ansible.builtin.command:
     argv: [apt-cache, madison, kubeadm]
   register: kubeadm__offered
   changed_when: false
   when: kubeadm__form == 'deb'
 
-- name: Stop if the new one is not among them
+- name: Check that the target version is available
   ansible.builtin.assert:
     that: "'| ' ~ cluster__kubernetes ~ '-' in kubeadm__offered.stdout"
     fail_msg: >-
@@ -49,7 +49,7 @@
     quiet: true
   when: kubeadm__form == 'deb'
 
-- name: Put the new programs on the node, beside those in use
+- name: Stage the new binaries next to the current ones
   cpkit_binaries:
     kubernetes: "{{ cluster__kubernetes }}"
     etcd: "{{ cluster__etcd }}"
