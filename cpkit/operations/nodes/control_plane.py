@@ -220,7 +220,8 @@ def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[Mem
     """Drain first, then remove dead members; the load balancers stop using the others before they are stopped."""
     names = change.options.nodes
     order = [stage.node for stage in stages[1:]]
-    healthy = {name for name in names if not any(f.blocks and f.node == name for f in gate_after(snapshot, name))}
+    # Only the member counts here: an API server whose healthy member is removed first hangs in its shutdown.
+    healthy = {name for name in names if member_state(snapshot, name) is State.HEALTHY}
     reachable = [name for name in names if snapshot.nodes[name].host]
     present = [name for name in snapshot.plan.control_plane if snapshot.nodes[name].host]
     others = tuple(node for node in change.cluster.control_plane if node.name not in names)
