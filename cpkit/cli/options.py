@@ -57,7 +57,8 @@ DrainTimeoutOption = Annotated[
         min=1,
         max=7 * 86400,
         envvar="CPKIT_DRAIN_TIMEOUT",
-        help="How long to wait for Pods to be evicted before uncordoning the node and stopping.",
+        help="How long to wait for Pods to be evicted before uncordoning the node and stopping. In an upgrade, also "
+        "how long their replacements may take to be ready (default: 120).",
         show_default="600 per node, plus the Pods' longest grace period",
     ),
 ]

@@ -24,7 +24,7 @@
   ansible.builtin.command: nft list table ip cpkit-policy
   register: network_policy__rules
   until: network_policy__rules is success
-  retries: 30
+  retries: "{{ 30 * cluster_timeout_scale }}"
   delay: 1
   changed_when: false
   when: cluster__policies and network_policy__unit is changed
