@@ -22,5 +22,5 @@
     start: "{{ cluster__start }}"
     on_change: "{{ cluster__on_change }}"
     ready_url: http://127.0.0.1:10256/livez
-    timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # machines that begin together share the API servers
+    timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # hosts that start together share the API servers
     keep: "{{ cluster__keep }}"

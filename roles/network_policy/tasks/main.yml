@@ -16,7 +16,7 @@
         mode: "0644"
     unit: cpkit-policy.service
     absent: "{{ not cluster__policies }}"
-    on_change: restart # its rules stay meanwhile
+    on_change: restart # the rules stay in place during a restart
   register: network_policy__unit
   when: cluster__policies or 'cpkit-policy' in lock__node.own_units
 

@@ -1,5 +1,5 @@
 ---
-- name: Stop the kubelet, kube-proxy and flannel
+- name: Stop the kubelet, kube-proxy, and flannel
   cpkit_retire:
     units: "{{ retire__running_pods }}"
 
@@ -9,14 +9,14 @@
     tasks_from: stop
   when: "'cpkit-policy' in lock__node.own_units | default([])"
 
-- name: Look for containerd
+- name: Find the containerd binaries
   ansible.builtin.find:
     paths: [/opt/cpkit/containerd/current/, /usr/bin, /usr/local/bin, /usr/sbin, /usr/local/sbin]
     patterns: [ctr]
     file_type: any
   register: retire__containerd
 
-# Containers go on without it, and only it can list and stop them.
+# Containers keep running without containerd, but only containerd can list and stop them.
 - name: Start containerd
   ansible.builtin.systemd_service:
     name: containerd
@@ -35,12 +35,12 @@
   ansible.builtin.command: "{{ retire__ctr }} tasks delete --force {{ item }}"
   loop: "{{ retire__containers.stdout_lines | default([]) }}"
   register: retire__stopped
-  # One that ends by itself meanwhile is gone at the next attempt.
+  # A container that exits on its own in the meantime is not found on the next attempt.
   until: retire__stopped.rc == 0 or 'not found' in retire__stopped.stderr
   retries: "{{ 5 * cluster_timeout_scale }}"
   delay: 1
   changed_when: retire__stopped.rc == 0
-  failed_when: retire__stopped.rc != 0 and 'not found' not in retire__stopped.stderr # a sandbox takes its containers along
+  failed_when: retire__stopped.rc != 0 and 'not found' not in retire__stopped.stderr # containers stop with their sandbox
 
 - name: Delete the Pod guard's rules
   ansible.builtin.command:
@@ -48,13 +48,13 @@
   changed_when: true
   when: "'cpkit-pod-guard' in lock__node.own_units | default([])"
 
-- name: List what is mounted for Pods
+- name: List mount points
   ansible.builtin.command: findmnt --raw --noheadings --output TARGET
   register: retire__mounts
   changed_when: false
   check_mode: false
 
-- name: Unmount the volumes of Pods
+- name: Unmount Pod volumes
   ansible.builtin.command: umount {{ item }}
   loop: "{{ retire__mounts.stdout_lines | select('match', '/var/lib/kubelet/') | reverse }}"
   changed_when: true

@@ -1,4 +1,4 @@
 ---
-- name: Stop the controllers and the API server, which drains itself
+- name: Stop the controllers and gracefully stop the API server
   cpkit_retire:
     units: "{{ retire__serving }}"

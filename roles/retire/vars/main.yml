@@ -10,14 +10,14 @@ retire__running_pods:
   - cpkit-pod-guard.service
   - cpkit-metrics.service
 retire__ctr: "{{ retire__containerd.files[0].path }} --namespace k8s.io"
-# The system's own containerd stays, as something else may use it.
+# The distribution's containerd keeps running, because other software may use it.
 retire__runtime: "{{ ['containerd.service'] if lock__node.own_runtime | default(false) else [] }}"
 retire__runtime_paths:
   - /etc/containerd/config.toml
   - /etc/systemd/system/containerd.service
   - /etc/systemd/system/containerd.service.d/cpkit.conf
   - /opt/cpkit/containerd/current
-# The leftovers of an interrupted run contain keys as well; those of a restore would block the next one.
+# Files left by an interrupted run also contain keys, and those left by a restore would block the next restore.
 retire__kept:
   - rotation
   - requests
@@ -40,13 +40,13 @@ retire__timer_paths: >-
 retire__units: >-
   {{ (retire__timers + retire__serving + ['etcd.service'] if retire__member else retire__balancing if retire__balancer else [])
      + retire__runtime }}
-# containerd watches the directory of network configurations, and would not see one that takes its place.
+# containerd watches the CNI configuration directory, and would not notice if the directory were replaced.
 retire__kubelet_paths: >-
   {{ ['/var/lib/kubelet', '/var/lib/cni', '/etc/cni/net.d/*', '/etc/sysctl.d/zz-cpkit.conf',
       '/etc/systemd/system/*.service.d/cpkit-proxy.conf']
      + retire__running_pods | map('regex_replace', '^', '/etc/systemd/system/') | list
      + (retire__runtime_paths if retire__runtime else []) }}
-# etcd's data goes first and the mark of the cluster last, so that half a machine is never taken for a fresh one.
+# Move the etcd data first and the cluster marker last, so that a partly cleaned host is never mistaken for a new one.
 retire__paths: >-
   {{ ([retire_etcd_data_dir, '/etc/kubernetes']
       + retire__kept | map('regex_replace', '^(.*)$', '/var/lib/cpkit/\1') | list
