@@ -12,7 +12,7 @@
   # Also end the loop on the last attempt. Otherwise this task would fail, and no_log would hide the reason.
   until: >-
     kube_apiserver__binding.rc == 0 or 'already exists' in kube_apiserver__binding.stderr or ansible_check_mode
-    or kube_apiserver__binding.attempts > 20
+    or kube_apiserver__binding.attempts > 20 * cluster_timeout_scale
   retries: "{{ 20 * cluster_timeout_scale }}"
   delay: 1
   run_once: true

@@ -26,7 +26,7 @@
       - --raw=/api/v1/nodes/{{ inventory_hostname }}/proxy/pods
   environment: {NO_PROXY: "*"}
   register: kubeadm__pods
-  until: kubeadm__pods_ready or kubeadm__pods.attempts > 100 # otherwise no_log would hide the reason for a failure
+  until: kubeadm__pods_ready or kubeadm__pods.attempts > 100 * cluster_timeout_scale # otherwise no_log would hide the reason for a failure
   retries: "{{ 100 * cluster_timeout_scale }}"
   delay: 2
   no_log: true # a Pod's environment may contain passwords
