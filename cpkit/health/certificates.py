@@ -4,7 +4,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from cpkit.health.checks import CHECKS, Finding, Level, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
+from cpkit.health.checks import (
+    CHECKS,
+    NODE_HINT,
+    Finding,
+    Level,
+    NodeSeen,
+    Verdict,
+    check,
+    fail,
+    node_check,
+    ok,
+    unknown,
+    warn,
+)
 from cpkit.health.quorum import join, plural
 from cpkit.health.remedies import remedies
 from cpkit.pki.authorities import AUTHORITIES, PKI, ca_file_of
@@ -92,13 +105,15 @@ def present(seen: NodeSeen) -> Iterator[Verdict]:
     """Every CA, certificate and kubeconfig exists and can be read."""
     found, remedy = {each.path: each for each in seen.node.certificates}, remedies(seen.snapshot)
     missing = [path for path in _files(seen) if path not in found and path != leaf_path(HEALTHCHECK_CLIENT)]
-    problems = [fail(f"{join(map(short_path, missing))} missing", remedy.issue(missing[0]))] if missing else []
+    problems = (
+        [fail(f"missing certificates: {join(map(short_path, missing))}", remedy.issue(missing[0]))] if missing else []
+    )
     problems += [
         fail(f"{short_path(path)} cannot be read: {each.error}", remedy.issue(path))
         for path, each in found.items()
         if each.error
     ]
-    return _problems_or(problems, f"{len(found)} certificates")
+    return _problems_or(problems, f"{len(found)} certificates are present")
 
 
 @node_check("certs.valid", scope="kubernetes", gate=("after",))
@@ -108,7 +123,7 @@ def valid(seen: NodeSeen) -> Iterator[Verdict]:
     for each in certificates:
         if each.not_before > now:
             text = f"{short_path(each.path)} is not valid for another {(each.not_before - now) / DAY:.1f} days"
-            problems.append(fail(text, "Are the clocks right?"))
+            problems.append(fail(text, "Check the clocks on the nodes and on this host."))
         elif each.not_after <= now:
             text = f"{short_path(each.path)} expired {format_days(days_left(each, now))} ago"
             problems.append(fail(text, remedies(seen.snapshot).recover(each.path)))
@@ -117,7 +132,7 @@ def valid(seen: NodeSeen) -> Iterator[Verdict]:
 
 @node_check("certs.expiry", scope="kubernetes")
 def expiry(seen: NodeSeen) -> Iterator[Verdict]:
-    """No certificate expires soon."""
+    """No certificate expires within 30 days. The check fails at 7 days."""
     problems, now, remedy = [], seen.snapshot.taken, remedies(seen.snapshot)
     lasting = sorted((left, each.path) for each in _readable(seen) if (left := days_left(each, now)) > 0)
     for left, path in lasting:
@@ -143,21 +158,21 @@ def chain(seen: NodeSeen) -> Iterator[Verdict]:
 
 @node_check("certs.keys", scope="kubernetes", gate=("after",))
 def keys(seen: NodeSeen) -> Iterator[Verdict]:
-    """Every private key matches its certificate. The key of a CA may be kept elsewhere."""
+    """Every private key matches its certificate. A CA's key may be stored elsewhere."""
     certificates = _readable(seen)
     words = {"mismatch": "does not match", "absent": "is missing", "unreadable": "cannot be read"}
     problems = [
-        fail(f"the key of {short_path(each.path)} {words[each.key]}", remedies(seen.snapshot).issue(each.path))
+        fail(f"the private key for {short_path(each.path)} {words[each.key]}", remedies(seen.snapshot).issue(each.path))
         for each in certificates
         if each.key in words and not (each.authority and each.key == "absent")
     ]
     matching = [each for each in certificates if each.key == "match"]
-    return _problems_or(problems, f"{len(matching)} keys match" if certificates else "")
+    return _problems_or(problems, f"private keys match their certificates ({len(matching)})" if certificates else "")
 
 
 @node_check("certs.names", scope="kubernetes", gate=("after",))
 def names(seen: NodeSeen) -> Iterator[Verdict]:
-    """Serving certificates name every address that clients use."""
+    """The SANs of the serving certificates include every address that clients use."""
     found, plan, address = {each.path: each for each in _readable(seen)}, seen.snapshot.plan, seen.node.address
     wanted = {
         f"{PKI}/apiserver.crt": {address, plan.endpoint_host, plan.service_address, *plan.extra_sans},
@@ -169,11 +184,11 @@ def names(seen: NodeSeen) -> Iterator[Verdict]:
         wanted[f"{PKI}/apiserver.crt"].add("127.0.0.1")  # cpkit asks there
     lacking = {path: sorted(names - set(found[path].sans)) for path, names in wanted.items() if path in found}
     problems = [
-        fail(f"{short_path(path)} does not name {join(names)}", remedies(seen.snapshot).issue(path))
+        fail(f"{short_path(path)} has no SAN for {join(names)}", remedies(seen.snapshot).issue(path))
         for path, names in lacking.items()
         if names
     ]
-    return _problems_or(problems, "all addresses are named" if found else "")
+    return _problems_or(problems, "certificates have all required SANs" if found else "")
 
 
 @node_check("certs.served", scope="kubernetes", gate=("after",))
@@ -183,8 +198,8 @@ def served(seen: NodeSeen) -> Iterator[Verdict]:
     remedy, loaded = remedies(seen.snapshot), []
     problems = [
         warn(
-            f"{name} uses its certificate of before the renewal",
-            f"Before that expires: {remedy.restart(name, seen.node.name)}",
+            f"{name} still uses the certificate from before the renewal",
+            f"Before the old certificate expires: {remedy.restart(name, seen.node.name)}",
         )
         for name in seen.host.outdated
     ]
@@ -195,22 +210,26 @@ def served(seen: NodeSeen) -> Iterator[Verdict]:
         shown = seen.node.served.get(port)
         if shown is None:
             why, hint = seen.host.missing.get(f"served:{port}", "not read"), f"On the node: {remedy.logs(unit)}"
-            problems.append(unknown(f"the certificate of {unit} on port {port} is unknown: {why}", hint))
+            problems.append(unknown(f"cannot read the certificate that {unit} serves on port {port}: {why}", hint))
         elif shown.fingerprint != disk[path]:
-            hint = f"It reloads within a minute; if not: {remedy.restart(unit, seen.node.name)}"
+            hint = f"It should reload within a minute. If it does not: {remedy.restart(unit, seen.node.name)}"
             problems.append(fail(f"{unit} on port {port} has not loaded {short_path(path)}", hint))
         else:
             loaded.append(port)
-    return _problems_or(problems, f"as on disk, on ports {join(loaded)}" if loaded else "")
+    ports = f"{plural('port', len(loaded))} {join(loaded)}"
+    return _problems_or(problems, f"served certificates match the files on disk ({ports})" if loaded else "")
 
 
 @node_check("certs.accepted", gate=("after",))
 def accepted(seen: NodeSeen) -> Iterator[Verdict]:
-    """Servers that answer accept the client certificates."""
+    """Every reachable server accepts the client certificates."""
     clients = seen.host.clients
     refused = {name: probe.error or f"HTTP {probe.status}" for name, probe in clients.items() if is_refused(probe)}
     good = sum(probe.ok for probe in clients.values())
-    problems = [fail(f"{name} is refused: {why}", remedies(seen.snapshot).renew(name)) for name, why in refused.items()]
+    problems = [
+        fail(f"client certificate {name} was rejected: {why}", remedies(seen.snapshot).renew(name))
+        for name, why in refused.items()
+    ]
     return _problems_or(problems, f"{good} client certificates are accepted" if good else "")
 
 
@@ -221,19 +240,19 @@ def is_refused(probe: Probe) -> bool:
 
 @node_check("certs.memory")
 def memory(seen: NodeSeen) -> Iterator[Verdict]:
-    """The certificate that kube-apiserver creates for itself when it starts does not expire soon."""
+    """The in-memory loopback certificate that kube-apiserver creates at startup does not expire within 60 days."""
     shown, serving = seen.node.served.get("loopback"), seen.node.served.get("6443")
     if shown is None or (serving and shown.fingerprint == serving.fingerprint):
         return
     left = days_left(shown, seen.snapshot.taken)
     text = f"kube-apiserver's loopback certificate expires in {format_days(left)}"
-    hint = f"It is in memory only: {remedies(seen.snapshot).restart('kube-apiserver', seen.node.name)}"
+    hint = f"Only a restart renews it: {remedies(seen.snapshot).restart('kube-apiserver', seen.node.name)}"
     yield ok(text) if left > MEMORY_DAYS else fail(text, hint) if left <= FAIL_DAYS else warn(text, hint)
 
 
 @check("certs.authorities")
 def authorities(snapshot: Snapshot) -> Iterator[Verdict]:
-    """All nodes have the same CAs. During a rotation, one in common is enough."""
+    """All nodes have the same CAs. During a rotation, one shared CA is enough."""
     held: dict[str, dict[str, set[str]]] = {}
     for name, node in snapshot.control_plane.items():
         for each in node.certificates:
@@ -245,20 +264,20 @@ def authorities(snapshot: Snapshot) -> Iterator[Verdict]:
             others = [theirs[path] for other, theirs in held.items() if other != name and path in theirs]
             strangers = sum(prints.isdisjoint(other) for other in others)
             if strangers * 2 > len(others) or (strangers and len(others) == 1):
-                hint = "It is another cluster's, or was edited. Copy the CA and its key from another node."
-                problems.append(fail(f"{short_path(path)} differs from that of the other nodes", hint, node=name))
+                hint = "The file is from another cluster or was edited. Copy the CA and its key from another node."
+                problems.append(fail(f"{short_path(path)} differs from the CA on the other nodes", hint, node=name))
     return _problems_or(problems, f"{join(held)} have the same CAs" if held else "")
 
 
 @check("certs.rotation", own=True)
 def rotation(snapshot: Snapshot) -> Iterator[Verdict]:
-    """No rotation of CAs or of the service-account key is unfinished."""
+    """No rotation of a CA or of the service account key is unfinished."""
     held = [facts.host.rotation for facts in snapshot.control_plane.values() if facts.host and facts.host.rotation]
     if unfinished := tuple(name for name in CA_NAMES if any(name in each.new for each in held)):
         what = join(WORDS[name] for name in unfinished)
-        yield warn(f"unfinished replacement of {what}", f"Finish it: cpkit rotate-certs {option_names(unfinished)}")
+        yield warn(f"unfinished rotation of {what}", f"Finish it: cpkit rotate-certs {option_names(unfinished)}")
     elif held:
-        yield ok("no rotation is in progress")
+        yield ok("no CA rotation is in progress")
 
 
 def judge_handshakes(seen: Mapping[str, tuple[Handshake, ...] | str], stage: Stage) -> tuple[Finding, ...]:
@@ -266,7 +285,7 @@ def judge_handshakes(seen: Mapping[str, tuple[Handshake, ...] | str], stage: Sta
     found = []
     for node, handshakes in seen.items():
         if isinstance(handshakes, str):
-            found.append(Finding("rotation.handshakes", node, "unknown", handshakes, "Make the node reachable."))
+            found.append(Finding("rotation.handshakes", node, "unknown", handshakes, NODE_HINT))
             continue
         for each in handshakes:
             wanted = stage != "distrust" if each.generation == "old" else stage != "trust" or not each.shows
@@ -274,10 +293,10 @@ def judge_handshakes(seen: Mapping[str, tuple[Handshake, ...] | str], stage: Sta
             accepted = bool(probe.status) if each.shows else probe.ok
             refused = "CERTIFICATE_VERIFY_FAILED" in probe.error if each.shows else is_refused(probe)
             level: Level = "unknown" if accepted == refused else "ok" if accepted == wanted else "fail"
-            text = f"{what}: {'accepted' if accepted else 'refused'}"
+            text = f"{what}: {'accepted' if accepted else 'rejected'}"
             if level != "ok":
                 why = probe.error or f"HTTP {probe.status}"
-                text = f"{what}: should be {'accepted' if wanted else 'refused'}, but got {why}"
+                text = f"{what}: should be {'accepted' if wanted else 'rejected'}, but got {why}"
             found.append(
                 Finding("rotation.handshakes", node, level, text, "" if level == "ok" else "See: cpkit health")
             )

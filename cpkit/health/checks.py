@@ -34,7 +34,7 @@ Stage = Literal["before", "after"]
 # "node" is either of the two before, and "kubernetes" what has certificates: all but load balancers.
 Scope = Literal["cluster", "control_plane", "load_balancer", "node", "kubernetes", "kubelet"]
 
-NODE_HINT = "Make the node reachable over SSH, then ask again."
+NODE_HINT = "Restore SSH access to the node, then try again."
 
 
 class Verdict(NamedTuple):  # thousands are made in a rolling change, and a tuple is made fastest
@@ -113,7 +113,7 @@ def node_check(
                 if node.name not in nodes:
                     continue
                 if node.host is None:
-                    yield unknown(f"not known: {node.error}", node.hint or NODE_HINT).finding(name, node.name)
+                    yield unknown(f"not checked: {node.error}", node.hint or NODE_HINT).finding(name, node.name)
                     continue
                 for said in rule(NodeSeen(node, node.host, snapshot)):
                     yield said.finding(name, node.name)
@@ -200,11 +200,14 @@ def etcd_hint(snapshot: Snapshot) -> str:
     return f"On the node: {remedies(snapshot).logs('etcd')}"
 
 
-def why_silent(snapshot: Snapshot, node: str, otherwise: str = "not asked") -> Verdict:
+def why_silent(snapshot: Snapshot, node: str, otherwise: str = "the member was not queried") -> Verdict:
     """What is said of an etcd member that did not answer: why, in the same words whichever check asks."""
     status = snapshot.etcd.statuses.get(node)
     why = status.error if status and status.error else otherwise
-    return unknown(f"not known: {why}", snapshot.machine_of(node).hint or etcd_hint(snapshot), node=node)
+    machine = snapshot.machine_of(node)
+    # An unreachable node gets the same text from every check, so that the report lists it once.
+    text = f"not checked: {why}" if machine.error else f"etcd status is unavailable: {why}"
+    return unknown(text, machine.hint or etcd_hint(snapshot), node=node)
 
 
 def most_common(values: Iterable[T]) -> T:

@@ -13,38 +13,40 @@ BUNDLES = ("/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/pki/front-proxy-ca.crt
 
 @node_check("api.ready", gate=("before", "after"))
 def ready(seen: NodeSeen) -> Iterator[Verdict]:
-    """Every API server says it is ready."""
+    """Every API server reports that it is ready."""
     probe, logs = seen.host.probes.get("readyz"), f"On the node: {remedies(seen.snapshot).logs('kube-apiserver')}"
     if probe is None:
-        yield unknown(f"not known: {seen.host.missing.get('probes:readyz', 'not probed')}", logs)
+        yield unknown(f"API server readiness is unknown: {seen.host.missing.get('probes:readyz', 'not probed')}", logs)
     elif probe.ok:
-        yield ok(f"ready in {probe.seconds * 1000:.0f} ms")
+        yield ok(f"API server is ready, responded in {probe.seconds * 1000:.0f} ms")
     else:
-        yield fail(f"not ready: {join(probe.failed) if probe.failed else probe.error or f'HTTP {probe.status}'}", logs)
+        why = join(probe.failed) if probe.failed else probe.error or f"HTTP {probe.status}"
+        yield fail(f"API server is not ready: {why}", logs)
 
 
 @check("api.endpoint")
 def endpoint(snapshot: Snapshot) -> Iterator[Verdict]:
-    """The API is ready through its endpoint, verified against the cluster's CA; from here, and from its own nodes."""
+    """The API endpoint is ready and verifies against the cluster CA, both from this host and from the nodes."""
     where = f"{snapshot.plan.endpoint_host}:{snapshot.plan.endpoint_port}"
     probe = snapshot.endpoint
     if probe is None:
-        yield unknown(f"{where}: the cluster's CA could not be read from any node", NODE_HINT)
+        yield unknown(f"cannot verify API endpoint {where}: no node returned the cluster CA", NODE_HINT)
     elif probe.error and snapshot.plan.jump:
-        hint = "kubectl needs a way there, too: a VPN, or a tunnel through that host."
-        yield warn(f"{where} does not answer here, and the nodes are behind a jump host: {probe.error}", hint)
+        hint = "To use kubectl from this host, connect through a VPN or a tunnel through the jump host."
+        text = f"API endpoint {where} is unreachable from this host (the nodes are behind a jump host): {probe.error}"
+        yield warn(text, hint)
     elif probe.ok:
-        yield ok(f"{where} ready in {probe.seconds * 1000:.0f} ms")
+        yield ok(f"API endpoint {where} is ready, responded in {probe.seconds * 1000:.0f} ms")
     else:
-        balancer = "the balancers" if snapshot.plan.load_balancers else "your load balancer"
-        text = f"{where} does not answer: {probe.error or f'HTTP {probe.status}'}"
-        yield fail(text, f"If the API servers are ready, look at {balancer} and the route to {where}.")
+        balancer = "the load balancers" if snapshot.plan.load_balancers else "your load balancer"
+        text = f"API endpoint {where} is unavailable: {probe.error or f'HTTP {probe.status}'}"
+        yield fail(text, f"If the API servers are ready, check {balancer} and the route to {where}.")
     yield from _not_led_back(snapshot, where)
 
 
 HAIRPIN = (
-    "Your load balancer must lead each control-plane node back to itself, too. Have it hide the addresses of clients\n"
-    "  (AWS: no client IP preservation), or let /etc/hosts of each of them lead the endpoint's name to the node itself."
+    "Your load balancer must support hairpin traffic from a control-plane node back to itself. Turn off client IP\n"
+    "  preservation (as on AWS), or map the endpoint's name to the node itself in each such node's /etc/hosts."
 )
 
 
@@ -57,32 +59,33 @@ def _not_led_back(snapshot: Snapshot, where: str) -> Iterator[Verdict]:
     for name, probes in hosts.items():
         own, through = probes.get("readyz"), probes.get("endpoint")
         if own and own.ok and through and not through.ok:
-            text = f"{where} does not always answer here: {through.error or f'HTTP {through.status}'}"
-            hint = f"Look at the route from it to {where}." if snapshot.plan.load_balancers else HAIRPIN
+            why = through.error or f"HTTP {through.status}"
+            text = f"some requests from this node to API endpoint {where} fail: {why}"
+            hint = f"Check the route from the node to {where}." if snapshot.plan.load_balancers else HAIRPIN
             yield fail(text, hint, node=name)
 
 
 @node_check("api.version")
 def versions(seen: NodeSeen) -> Iterator[Verdict]:
-    """Every component runs the version that the inventory asks for, from the binary that is selected."""
+    """Every control-plane component runs the inventory's version, and would keep it after a restart."""
     wanted, found = seen.snapshot.plan.kubernetes, seen.host.components
     idle = [name for name in COMPONENTS if name not in found or not found[name].running]
     odd = {name: found[name].running for name in COMPONENTS if name not in idle and found[name].running != wanted}
     staged = [name for name in COMPONENTS if name in found and found[name].selected not in {found[name].running, ""}]
     if idle:
-        yield unknown(f"the version of {join(idle)} is not known", "The process reports it, so start it.")
+        yield unknown(f"the version of {join(idle)} is unknown", "Start the component: only a running one reports it.")
     if odd:
-        text = f"{join(f'{name} {version}' for name, version in odd.items())}; the inventory asks for {wanted}"
+        text = f"running {join(f'{name} {version}' for name, version in odd.items())}; the inventory specifies {wanted}"
         yield warn(text, "Finish the upgrade, or set cluster_kubernetes_version to the running version.")
     if staged and not idle:
-        yield warn(f"{join(staged)} would start with another version than now", "Finish the interrupted upgrade.")
+        yield warn(f"{join(staged)} would run a different version after a restart", "Finish the interrupted upgrade.")
     if not idle and not odd and not staged:
         yield ok(f"Kubernetes {wanted}")
 
 
 @check("api.emulation", own=True)
 def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
-    """No upgrade waits to be finalized: no component emulates an older version."""
+    """No component emulates an older version, so no upgrade is waiting to be finalized."""
     wanted = snapshot.plan.emulates
     acting: dict[str, list[str]] = {}
     others, known = [], False
@@ -92,7 +95,7 @@ def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
                 continue
             known = True
             if found.emulates:
-                acting.setdefault(f"{found.running} as {found.emulates}", []).append(name)
+                acting.setdefault(f"{found.running} emulates {found.emulates}", []).append(name)
             if found.emulates != wanted or found.would_emulate != found.emulates:
                 others.append(f"{component} on {name}")
     if acting:
@@ -102,17 +105,19 @@ def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
     if others and (wanted or acting):
         asked = f"cluster_emulated_version is {wanted or 'not set'}"
         hint = "To finish an interrupted upgrade, run the same command again."
-        yield warn(f"{asked}, unlike {join(others)}", hint)
+        yield warn(f"{asked}, which does not match {join(others)}", hint)
     if not known:
-        yield unknown("no process reported what it emulates", NODE_HINT)
+        yield unknown("no component reported its emulated version", NODE_HINT)
     elif not acting and not wanted:
         yield ok("no component emulates an older version")
 
 
 @check("api.flags")
 def flags(snapshot: Snapshot) -> Iterator[Verdict]:
-    """All API servers run with the same flags, the node's own address aside."""
-    yield from _alike(snapshot, lambda host: host.flags, "flags", level=warn, hint=remedies(snapshot).same_flags)
+    """All API servers run with the same flags, apart from each node's own address."""
+    yield from _alike(
+        snapshot, lambda host: host.flags, "API server flags", level=warn, hint=remedies(snapshot).same_flags
+    )
 
 
 @check("api.trust")
@@ -125,35 +130,37 @@ def trust(snapshot: Snapshot) -> Iterator[Verdict]:
 def encryption(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers encrypt Secrets with the same configuration."""
     read, hint = _only(("/etc/kubernetes/encryption.yaml",)), remedies(snapshot).same_encryption
-    yield from _alike(snapshot, read, "encryption configuration", level=fail, hint=hint)
+    yield from _alike(snapshot, read, "encryption configurations", level=fail, hint=hint)
 
 
 @check("api.tokens")
 def tokens(snapshot: Snapshot) -> Iterator[Verdict]:
-    """All API servers verify service-account tokens with the same key."""
-    yield from _alike(snapshot, _only(("/etc/kubernetes/pki/sa.pub",)), "service-account key", level=fail)
+    """All API servers verify service account tokens with the same key."""
+    yield from _alike(snapshot, _only(("/etc/kubernetes/pki/sa.pub",)), "service account keys", level=fail)
 
 
 def issuer_problems(node: str, answers: Mapping[str, IssuerAnswer]) -> Iterator[Verdict]:
     """What keeps people from logging in at a node's API server; a failure where the inventory is wrong."""
     for url, answer in sorted(answers.items()):
-        text = f"the issuer {url} {answer.problem}"
+        text = f"OIDC issuer {url} {answer.problem}"
         if answer.wrong:
             yield fail(text, "Correct its url or certificateAuthority in kube_apiserver_authentication.", node=node)
         elif answer.problem:
-            yield warn(text, "Its users may not be able to log in until it does. The cluster works.", node=node)
+            yield warn(
+                text, "Its users may be unable to log in until this is fixed. The cluster is not affected.", node=node
+            )
 
 
 @check("api.issuers", own=True)
 def issuers(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every API server gets the keys of the OIDC issuers. No cluster depends on them, so this never fails."""
+    """Every API server can reach the OIDC issuers. The cluster does not depend on them, so this check only warns."""
     answers = {name: node.host.issuers for name, node in snapshot.control_plane.items() if node.host}
     if not answers:
-        yield unknown("no node of the control plane has asked them", NODE_HINT)
+        yield unknown("no control-plane node could query the OIDC issuers", NODE_HINT)
         return
     found = [each._replace(level="warn") for name in answers for each in issuer_problems(name, answers[name])]
     asked = sorted({url for each in answers.values() for url in each})
-    yield from found or [ok(f"answering: {join(asked)}" if asked else "none was asked")]
+    yield from found or [ok(f"reachable OIDC issuers: {join(asked)}" if asked else "no OIDC issuers were queried")]
 
 
 def _only(paths: tuple[str, ...]) -> Callable[[Host], Mapping[str, str]]:
@@ -172,18 +179,18 @@ def _alike(
     shown = {name: dict(read(node.host)) if node.host else {} for name, node in snapshot.control_plane.items()}
     known = {name: values for name, values in shown.items() if values}
     for name in (name for name in shown if name not in known):
-        why = snapshot.nodes[name].error or "not read"
-        yield unknown(f"not known: {why}", snapshot.nodes[name].hint or NODE_HINT, node=name)
+        why = snapshot.nodes[name].error or f"the {what} could not be read"
+        yield unknown(f"not checked: {why}", snapshot.nodes[name].hint or NODE_HINT, node=name)
     if not known:
         return
     most = most_common(known.values())
     for name, values in known.items():
         odd = sorted(key for key in most.keys() | values.keys() if most.get(key) != values.get(key))
         if odd:
-            text = f"{what} differ from the other nodes': {join(odd)}"
+            text = f"{what} differ between this node and the others: {join(odd)}"
             yield level(text, hint or remedies(snapshot).same_files, node=name)
     if all(values == most for values in known.values()) and len(known) == len(shown):
-        yield ok(f"{what} equal on {join(known)}")
+        yield ok(f"{what} match on {join(known)}")
 
 
 ELECTED = ("kube-controller-manager", "kube-scheduler")
@@ -207,39 +214,39 @@ def holder(snapshot: Snapshot, lease: Lease) -> str:
 
 @check("controllers.lease")
 def elected(snapshot: Snapshot) -> Iterator[Verdict]:
-    """One controller manager and one scheduler hold their lease and renew it in time."""
+    """One controller manager and one scheduler hold the leader lease and renew it on time."""
     seen = leases(snapshot)
     for name in ELECTED:
         lease = seen.get(name)
         hint = f"On every node: {remedies(snapshot).logs(name)}"
         if lease is None:
-            yield unknown(f"{name}: no API server reported who holds the lease", "Look at api.ready first.")
+            yield unknown(f"{name}: no API server reported the leader lease", "See the api.ready check first.")
         elif not lease.holder:
-            yield fail(f"{name}: no instance holds the lease", hint)
+            yield fail(f"{name}: no instance holds the leader lease", hint)
         elif lease.age > lease.duration:
-            text = f"{name}: {holder(snapshot, lease)} holds the lease but last renewed it {lease.age:.0f} s ago"
+            text = f"{name}: {holder(snapshot, lease)} holds the leader lease but last renewed it {lease.age:.0f} s ago"
             yield fail(text, hint)
         else:
-            yield ok(f"{name}: {holder(snapshot, lease)}, renewed {max(0.0, lease.age):.0f} s ago")
+            yield ok(f"{name}: {holder(snapshot, lease)} is the leader, lease renewed {max(0.0, lease.age):.0f} s ago")
 
 
 @node_check("controllers.healthy", gate=("after",))
 def healthy(seen: NodeSeen) -> Iterator[Verdict]:
-    """Every controller manager and every scheduler says it is healthy, elected or not."""
+    """Every controller manager and scheduler reports that it is healthy, including the standbys."""
     for name in ELECTED:
         probe, logs = seen.host.probes.get(name), f"On the node: {remedies(seen.snapshot).logs(name)}"
         if probe is None:
             yield unknown(f"{name} was not probed", logs, about=name)
         elif probe.ok:
-            yield ok(f"{name} healthy", about=name)
+            yield ok(f"{name} is healthy", about=name)
         else:
-            text = f"{name}: {probe.error or f'HTTP {probe.status}'}"
+            text = f"{name} is unhealthy: {probe.error or f'HTTP {probe.status}'}"
             yield fail(text, logs, about=name)
 
 
 @node_check("node.manifests")
 def manifests(seen: NodeSeen) -> Iterator[Verdict]:
-    """Each static Pod of the control plane has one manifest; a second one blocks restores and upgrades."""
+    """Each control-plane static Pod has exactly one manifest. A duplicate blocks restores and upgrades."""
     for path, component in seen.host.duplicate_manifests.items():
         yield warn(f"{path} also defines the {component} Pod", MOVE_DUPLICATE, about=path)
     if not seen.host.duplicate_manifests:
@@ -249,9 +256,9 @@ def manifests(seen: NodeSeen) -> Iterator[Verdict]:
 
 @node_check("controllers.signer")
 def signer(seen: NodeSeen) -> Iterator[Verdict]:
-    """No controller manager has to sign with a missing key: it would exit as soon as it is elected."""
+    """The controller manager's signing key exists. Without it, the process exits when it becomes the leader."""
     if not seen.host.missing_key:
-        yield ok("nothing is signed with a key that is missing")
+        yield ok("no required signing key is missing")
         return
-    text = f"kube-controller-manager has to sign with {seen.host.missing_key}, which is missing: once elected, it exits"
+    text = f"signing key {seen.host.missing_key} is missing: kube-controller-manager will exit if it becomes the leader"
     yield warn(text, remedies(seen.snapshot).signer)

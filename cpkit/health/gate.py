@@ -84,51 +84,52 @@ def stoppable_nodes(snapshot: Snapshot) -> tuple[str, ...]:
 def _control_plane_floor(snapshot: Snapshot, node: str, *, restart: bool) -> Iterator[Verdict]:
     members = membership(snapshot)
     if [member.name for member in members.voters] == [node]:
-        yield ok("the only member: the API is unavailable while it is down")
+        yield ok("this is the only etcd member: the API will be unavailable while it is down")
         return
     rest = sum(member.name != node for member in members.healthy)
-    text = f"without {node}, {rest} of {len(members.voters)} voters are healthy; {members.quorum} are needed"
+    text = f"without {node}, {rest} of {len(members.voters)} etcd voters are healthy; quorum needs {members.quorum}"
     if members.may_stop(node):
         yield ok(text)
     elif restart and len(members.voters) == len(members.healthy) == 2:
-        yield ok("one of two members: etcd takes no write until it is back")
+        yield ok("this is one of two etcd members: writes will fail until it is back")
     elif all(status.error for status in snapshot.etcd.statuses.values()):
-        yield unknown("no etcd member answers", "Nothing is taken down while quorum is not known.")
+        yield unknown("no etcd member is responding", "cpkit does not take a node down while quorum is unknown.")
     else:
-        yield fail(text, "Bring the other members back first; this floor cannot be lowered.")
+        yield fail(text, "This would lose etcd quorum and cannot be overridden. Bring the other members back first.")
     yield from _api_floor(snapshot, node)
 
 
 def _api_floor(snapshot: Snapshot, node: str) -> Iterator[Verdict]:
     ready = {n for n, facts in snapshot.control_plane.items() if facts.host and _ready(facts)}
     if node in ready and len(ready) == 1 < len(snapshot.control_plane):
-        yield fail(f"{node} is the only ready API server", "Bring another API server back first.")
+        yield fail(f"{node} has the only ready API server", "Bring another API server back first.")
 
 
 def _balancer_floor(snapshot: Snapshot, node: str) -> Iterator[Verdict]:
     others = [facts for name, facts in snapshot.load_balancers.items() if name != node]
     if not others:
-        yield ok("the only balancer: the endpoint is unavailable while it is down")
+        yield ok("this is the only load balancer: the API endpoint will be unavailable while it is down")
         return
     verdicts = {facts.name: _serves(facts) for facts in others}
     serving = [name for name, said in verdicts.items() if said.level == "ok"]
     if serving:
-        yield ok(f"{join(serving)} can carry the endpoint")
+        yield ok(f"{join(serving)} can serve the API endpoint")
     else:
         yield from verdicts.values()
 
 
 def _serves(facts: NodeFacts) -> Verdict:
     if facts.host is None:
-        return unknown(f"{facts.name} is not known: {facts.error}", facts.hint)
+        return unknown(f"the state of load balancer {facts.name} is unknown: {facts.error}", facts.hint)
     down = [
         name for name in UNITS["load_balancer"] if name not in facts.host.units or not facts.host.units[name].running
     ]
     if down:
         return fail(f"{facts.name}: {join(down)} not running", f"On {facts.name}: systemctl status {' '.join(down)}")
     if not any(server.status.startswith("UP") for server in facts.host.servers.values()):
-        return fail(f"{facts.name} sees no API server up", "Look at api.ready, and at the route from it to port 6443.")
-    return ok(f"{facts.name} serves")
+        hint = "See the api.ready check, and check the route from the load balancer to port 6443."
+        return fail(f"HAProxy on {facts.name} reports all API servers down", hint)
+    return ok(f"load balancer {facts.name} is serving")
 
 
 def _ready(facts: NodeFacts) -> bool:

@@ -7,7 +7,7 @@ from cpkit.health.quorum import join
 from cpkit.snapshot.model import NodeFacts, Server, Snapshot
 
 CA, HAPROXY_CA = "/etc/kubernetes/pki/ca.crt", "/etc/haproxy/kubernetes-ca.crt"
-HAPROXY = "On the balancer: systemctl status haproxy, journalctl -u haproxy"
+HAPROXY = "On the load balancer: systemctl status haproxy, journalctl -u haproxy"
 
 
 def vip_holders(snapshot: Snapshot) -> tuple[str, ...]:
@@ -21,19 +21,20 @@ def vip_holders(snapshot: Snapshot) -> tuple[str, ...]:
 
 @check("lb.backends", gate=("before", "after"))
 def backends(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every balancer sees every API server up."""
+    """Every load balancer reports every API server as up."""
     views = {}
     for name, node in snapshot.load_balancers.items():
         if node.host is None:
-            yield unknown(f"not known: {node.error}", node.hint or NODE_HINT, node=name)
+            yield unknown(f"not checked: {node.error}", node.hint or NODE_HINT, node=name)
         elif not node.host.servers:
-            yield fail(node.host.missing.get("servers", "HAProxy reports no servers"), HAPROXY, node=name)
+            yield fail(node.host.missing.get("servers", "HAProxy reports no backend servers"), HAPROXY, node=name)
         else:
             views[name] = node.host.servers
     # One that sees no API server at all is cut off itself, if others see some.
     seeing = {name: servers for name, servers in views.items() if any(map(_up, servers.values()))}
     for name in views.keys() - seeing.keys() if seeing else ():
-        yield fail("sees no API server up", "Look at the route from it to port 6443 of the control plane.", node=name)
+        hint = "Check the route from this load balancer to port 6443 on the control-plane nodes."
+        yield fail("HAProxy reports all API servers down", hint, node=name)
     for target in snapshot.plan.control_plane if views else ():
         yield _seen_by(seeing or views, target)
 
@@ -53,50 +54,53 @@ def _seen_by(views: Mapping[str, Mapping[str, Server]], node: str) -> Verdict:
         server = servers.get(node)
         if server is None:
             return fail(
-                f"{balancer} does not know it",
-                "Run cpkit bootstrap to rewrite the balancer's configuration.",
+                f"API server is missing from the HAProxy backend on {balancer}",
+                "Run cpkit bootstrap to rewrite the load balancer's configuration.",
                 node=node,
             )
         if not _up(server):
             down[balancer] = f"{server.status}{f' ({server.check})' if server.check else ''}"
     if not down:
-        return ok(f"up on {join(views)}", node=node)
-    text = join(f"{status} on {balancer}" for balancer, status in down.items())
+        return ok(f"HAProxy backend is UP on {join(views)}", node=node)
+    text = "HAProxy backend is " + join(f"{status} on {balancer}" for balancer, status in down.items())
     if any(status.startswith(("DRAIN", "MAINT")) for status in down.values()):
-        return warn(text, f"Set back to ready when the work on {node} is done.", node=node)
-    return fail(text, f"Look at api.ready of {node}, and at the route from the balancer to its port 6443.", node=node)
+        return warn(text, f"Set the backend back to ready when maintenance on {node} is done.", node=node)
+    hint = f"See the api.ready check for {node}, and check the route from the load balancer to its port 6443."
+    return fail(text, hint, node=node)
 
 
 @check("lb.trust")
 def trust(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every balancer verifies the API servers against the cluster's CA."""
+    """Every load balancer verifies the API servers against the cluster CA."""
     authorities = {node.host.files.get(CA, "") for node in snapshot.control_plane.values() if node.host} - {""}
     bundles = [bundle for node in snapshot.control_plane.values() if (bundle := _bundle(node, CA))]
     for name, node in snapshot.load_balancers.items():
         held = node.host.files.get(HAPROXY_CA, "") if node.host else ""
         if not held or not authorities:
-            yield unknown(f"not known: {node.error or 'the CA file was not read'}", node.hint or NODE_HINT, node=name)
+            yield unknown(
+                f"not checked: {node.error or 'the CA file could not be read'}", node.hint or NODE_HINT, node=name
+            )
         elif held in authorities or _bundle(node, HAPROXY_CA) in bundles:
-            yield ok("the cluster's CA", node=name)
+            yield ok("HAProxy trusts the cluster CA", node=name)
         else:
-            text = "checks the API servers against another CA than the cluster's"
-            yield warn(text, "Run cpkit bootstrap, which installs the right one.", node=name)
+            text = "HAProxy verifies the API servers against a CA other than the cluster CA"
+            yield warn(text, "Run cpkit bootstrap to install the correct CA.", node=name)
 
 
 @check("lb.vip", gate=("before", "after"))
 def vip(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Exactly one balancer holds the endpoint's address."""
+    """Exactly one load balancer holds the virtual IP (VIP)."""
     if not snapshot.plan.load_balancers:
         return
     address, holders = snapshot.plan.endpoint_host, vip_holders(snapshot)
     silent = [name for name, node in snapshot.load_balancers.items() if node.host is None]
     if len(holders) > 1:
-        hint = "They do not hear each other: let VRRP (protocol 112) pass between the balancers."
-        yield fail(f"{join(holders)} all hold {address}", hint)
+        hint = "The load balancers cannot see each other. Allow VRRP (IP protocol 112) between them."
+        yield fail(f"split brain: VIP {address} is held by {join(holders)}", hint)
     elif not holders and silent:
-        yield unknown(f"no load balancer that answers holds {address}; {join(silent)} did not answer", NODE_HINT)
+        yield unknown(f"no reachable load balancer holds VIP {address}; cannot reach {join(silent)}", NODE_HINT)
     elif not holders:
-        hint = "On the balancers: systemctl status keepalived, journalctl -u keepalived"
-        yield fail(f"no load balancer holds {address}", hint)
+        hint = "On the load balancers: systemctl status keepalived, journalctl -u keepalived"
+        yield fail(f"no load balancer holds VIP {address}", hint)
     else:
-        yield ok(f"{holders[0]} holds {address}")
+        yield ok(f"{holders[0]} holds VIP {address}")

@@ -35,7 +35,7 @@ def candidates(snapshot: Snapshot, *, force: bool = False, only: Collection[str]
 
 
 def _a_member(snapshot: Snapshot) -> str:
-    return "a member of etcd" if snapshot.plan.external_etcd else "a control-plane node"
+    return "an etcd member" if snapshot.plan.external_etcd else "a control-plane node"
 
 
 def leader_last(snapshot: Snapshot, names: Collection[str]) -> tuple[str, ...]:
@@ -52,10 +52,10 @@ def _candidate(snapshot: Snapshot, name: str, *, force: bool) -> Candidate:
     status = snapshot.etcd.status(name)
     if status.error:
         # It stays wanted: unknown is not healthy, and the gate refuses it.
-        return Candidate(name, 0, 0, wanted=True, reason=f"cannot be reached: {status.error}")
+        return Candidate(name, 0, 0, wanted=True, reason=f"unreachable: {status.error}")
     size, in_use = status.db_size, status.db_in_use
     part, free = (in_use / size if size else 1.0), max(0, size - in_use)
-    text = f"{part:.0%} in use, {free / MIB:.1f} MiB to free"
+    text = f"{part:.0%} in use, {free / MIB:.1f} MiB reclaimable"
     wanted = force or worth_defragmenting(status, status.quota or snapshot.plan.quota)
     if wanted and snapshot.plan.external_etcd:
         text += "; make sure that its disk has room for a copy"
@@ -65,16 +65,16 @@ def _candidate(snapshot: Snapshot, name: str, *, force: bool) -> Candidate:
 def room(snapshot: Snapshot, node: str) -> Finding:
     """Judge whether the node's disk has room: a defragmentation writes a copy before it deletes the old file."""
     if snapshot.plan.external_etcd:
-        return Finding("etcd.disk", node, "warn", "the disk of an external member is not looked at", "On it: df")
+        return Finding("etcd.disk", node, "warn", "cannot check disk space on an external etcd member", "On it: df")
     status, host = snapshot.etcd.status(node), snapshot.nodes[node].host
     disk = host.disk if host else None
     if status.error or disk is None:
-        why = (host.missing.get("disk", "") if host else snapshot.nodes[node].error) or "the member does not answer"
-        return Finding("etcd.disk", node, "unknown", f"free space is not known: {why}", etcd_hint(snapshot))
+        why = (host.missing.get("disk", "") if host else snapshot.nodes[node].error) or "the member is not responding"
+        return Finding("etcd.disk", node, "unknown", f"free disk space is unknown: {why}", etcd_hint(snapshot))
     needed = int(status.db_in_use * SLACK) + SPARE
-    text = f"{disk.free / MIB:.0f} MiB free on the disk of {disk.path}, {needed / MIB:.0f} MiB needed for the copy"
+    text = f"{disk.free / MIB:.0f} MiB free in {disk.path}; defragmentation needs {needed / MIB:.0f} MiB"
     if disk.free < needed:
-        return Finding("etcd.disk", node, "fail", text, f"Free space on the disk of {disk.path} first.")
+        return Finding("etcd.disk", node, "fail", text, f"Free up disk space for {disk.path} first.")
     return Finding("etcd.disk", node, "ok", text)
 
 
@@ -93,7 +93,7 @@ def _nospace_before(snapshot: Snapshot, node: str) -> tuple[Finding, ...]:
     alone = [member.name for member in members.voters] == [node]
     floor: tuple[Finding, ...] = ()
     if not alone and not members.may_stop(node):
-        text = f"the members other than {node} form no majority"
+        text = f"etcd would not have quorum without {node}"
         floor = (Finding("gate.floor", node, "fail", text, "Bring the other members back first."),)
     return floor + _but_nospace(finding for finding in judge(snapshot, ETCD_CHECKS) if finding.node != node)
 
@@ -124,18 +124,18 @@ def refuse_as_leader(snapshot: Snapshot, node: str) -> None:
         raise Refused("etcd has no leader", hint="See: cpkit health")
     status = snapshot.etcd.status(node)
     if status.error:
-        raise Unreachable(f"etcd does not answer: {status.error}", hint=etcd_hint(snapshot), node=node)
+        raise Unreachable(f"etcd is not responding: {status.error}", hint=etcd_hint(snapshot), node=node)
     state = next((member.state for member in members.members if member.name == node), None)
     if state is None:
-        raise Refused("it is not a member of the etcd cluster", hint="See: cpkit etcd members", node=node)
+        raise Refused("not a member of the etcd cluster", hint="See: cpkit etcd members", node=node)
     if status.learner or state is State.LEARNER:
         raise Refused(
-            "it is a learner, which cannot lead", hint=f"Promote it first: {remedies(snapshot).add(node)}", node=node
+            "a learner cannot become the leader", hint=f"Promote it first: {remedies(snapshot).add(node)}", node=node
         )
     behind = _behind(snapshot, status)
     if state is not State.HEALTHY or behind > CATCH_UP:
-        why = f"it is {behind} log entries behind" if behind > CATCH_UP else "it is not healthy"
-        raise Refused(f"{why}, so it cannot lead", hint="See: cpkit health", node=node)
+        why = f"is {behind} Raft log entries behind" if behind > CATCH_UP else "is unhealthy"
+        raise Refused(f"the member {why} and cannot become the leader", hint="See: cpkit health", node=node)
 
 
 def next_leader(snapshot: Snapshot, leaving: str) -> str:
@@ -156,5 +156,5 @@ def compaction(snapshot: Snapshot, *, revision: int | None, keep: int) -> int:
     compacted = max((status.compacted for status in snapshot.etcd.statuses.values()), default=0)
     wanted = current - keep if revision is None else revision
     if wanted > current:
-        raise UsageError(f"revision {wanted} does not exist yet; the newest is {current}")
+        raise UsageError(f"revision {wanted} does not exist yet; the current revision is {current}")
     return wanted if wanted > max(0, compacted) else 0

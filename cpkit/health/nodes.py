@@ -13,18 +13,18 @@ FLAPPING, RECENT = 3, 600.0  # restarts, and seconds within which they matter
 DISK_WARN, DISK_FAIL = 0.20, 0.05  # of the file system free
 SKEW_WARN, SKEW_FAIL = 0.2, 5.0  # seconds
 FSYNC_WARN, FSYNC_FAIL = 0.010, 1.0  # seconds, the 99th percentile
-CUT_OFF = "A run was interrupted while it changed this node. Run the same command again to finish or undo the change."
+CUT_OFF = "A run was interrupted while changing this node. Run the same command again to finish or undo the change."
 
 
 @node_check("node.reachable", scope="node", gate=("before", "after"))
 def reachable(seen: NodeSeen) -> Iterator[Verdict]:
-    """The node answers over SSH and could say what it knows."""
-    yield ok(f"answers at {seen.node.address}")
+    """The node is reachable over SSH and reports its state."""
+    yield ok(f"reachable over SSH at {seen.node.address}")
 
 
 @node_check("node.units", scope="node", gate=("before", "after"))
 def units(seen: NodeSeen) -> Iterator[Verdict]:
-    """Every unit that belongs on the node runs, and stays up."""
+    """Every required service on the node is running and is not restarting repeatedly."""
     elsewhere = "etcd" if seen.snapshot.plan.external_etcd else ""
     yield from judge_units(seen, [name for name in UNITS[seen.node.role] if name != elsewhere])
 
@@ -36,7 +36,7 @@ def judge_units(seen: NodeSeen, wanted: Sequence[str]) -> Iterator[Verdict]:
         logs = f"On {seen.node.name}: {remedy.logs(name)}"
         if unit is None:
             bad = True
-            yield unknown(f"{name}: {seen.host.missing.get('services', 'not read')}", logs)
+            yield unknown(f"the state of {name} is unknown: {seen.host.missing.get('services', 'not read')}", logs)
         elif unit.loaded == "not-found":
             bad = True
             yield fail(f"{name} is not installed", remedy.install)
@@ -47,7 +47,8 @@ def judge_units(seen: NodeSeen, wanted: Sequence[str]) -> Iterator[Verdict]:
         elif unit.restarts >= FLAPPING and seen.host.uptime - unit.started < RECENT:
             bad = True
             yield warn(
-                f"{name} was restarted {unit.restarts} times, last {seen.host.uptime - unit.started:.0f} s ago", logs
+                f"{name} restarted {unit.restarts} times, most recently {seen.host.uptime - unit.started:.0f} s ago",
+                logs,
             )
     if not bad:
         yield ok(f"{join(wanted)} running")
@@ -55,17 +56,19 @@ def judge_units(seen: NodeSeen, wanted: Sequence[str]) -> Iterator[Verdict]:
 
 @node_check("node.disk", gate=("after",))
 def disk(seen: NodeSeen) -> Iterator[Verdict]:
-    """There is room under etcd's data directory."""
+    """The file system that holds etcd's data directory is writable and has enough free space."""
     found = seen.host.disk
     if found is None or not found.size:
-        yield unknown(f"not known: {seen.host.missing.get('disk', 'not read')}", "Is etcd_data_dir right?")
+        yield unknown(
+            f"free disk space is unknown: {seen.host.missing.get('disk', 'not read')}", "Check etcd_data_dir."
+        )
         return
     if found.read_only:
-        yield fail(f"{found.path} is mounted read-only", "Look for disk errors with `dmesg`, then remount it.")
+        yield fail(f"{found.path} is mounted read-only", "Check `dmesg` for disk errors, then remount it.")
         return
     free = min(found.free / found.size, found.inodes_free)
-    text = f"{found.free / (1 << 30):.1f} GiB free under {found.path} ({free:.0%})"
-    hint = f"Make room under {found.path}: etcd stops, and may tear its log, when it cannot write."
+    text = f"{found.free / (1 << 30):.1f} GiB of disk space free in {found.path} ({free:.0%})"
+    hint = f"Free up space in {found.path}. If etcd cannot write, it stops and may corrupt its write-ahead log."
     if free <= DISK_FAIL:
         yield fail(text, hint)
     else:
@@ -74,26 +77,26 @@ def disk(seen: NodeSeen) -> Iterator[Verdict]:
 
 @node_check("node.timers", own=True)
 def timers(seen: NodeSeen) -> Iterator[Verdict]:
-    """Certificates and backups are looked after by the operator or a cron job, not by timers of an earlier release."""
+    """No backup or renewal timers from an earlier release remain. The operator or a cron job replaces them."""
     words = {"cpkit-backup.timer": "takes backups", "cpkit-renewal.timer": "renews certificates"}
     if found := [words[name] for name in seen.host.earlier_timers if name in words]:
         hint = (
-            "They go on. Once the operator or a cron job does it, as docs/backup.md shows: "
+            "The timers keep running. Once the operator or a cron job has taken over (see docs/backup.md): "
             "cpkit reconfigure --remove-timers"
         )
-        yield warn(f"a timer of an earlier release {join(found)} here", hint)
+        yield warn(f"a systemd timer from an earlier release still {join(found)} on this node", hint)
     else:
-        yield ok("none of an earlier release")
+        yield ok("no systemd timers from an earlier release")
 
 
 @check("node.clock")
 def clock(snapshot: Snapshot) -> Iterator[Verdict]:
-    """The nodes agree on the time."""
+    """The clocks of all nodes agree."""
     clocks = {name: node.clock for name, node in snapshot.nodes.items() if node.clock}
     if clocks:
         yield from compare_clocks(clocks)
     else:
-        yield unknown("no node reported its time", "Make the nodes reachable over SSH, then ask again.")
+        yield unknown("no node reported its time", "Restore SSH access to the nodes, then try again.")
 
 
 def compare_clocks(clocks: Mapping[str, Clock]) -> Iterator[Verdict]:
@@ -106,26 +109,26 @@ def compare_clocks(clocks: Mapping[str, Clock]) -> Iterator[Verdict]:
         certain = max(0.0, abs(away) - clock.error - doubt)
         worst = max(worst, certain)
         if certain > SKEW_WARN:
-            text = f"{abs(away):.1f} s {'ahead of' if away > 0 else 'behind'} the other nodes"
-            hint = f"Set the time on {name}: systemctl status chrony systemd-timesyncd"
+            text = f"clock is {abs(away):.1f} s {'ahead of' if away > 0 else 'behind'} the other nodes"
+            hint = f"Check time synchronization on {name}: systemctl status chrony systemd-timesyncd"
             yield fail(text, hint, node=name) if certain > SKEW_FAIL else warn(text, hint, node=name)
     if worst <= SKEW_WARN:
-        yield ok(f"{len(clocks)} clocks agree within {SKEW_WARN * 1000:.0f} ms, give or take {doubt * 1000:.0f} ms")
+        yield ok(f"{len(clocks)} clocks agree within {SKEW_WARN * 1000:.0f} ms (±{doubt * 1000:.0f} ms)")
 
 
 @node_check("node.fsync")
 def fsync(seen: NodeSeen) -> Iterator[Verdict]:
-    """Etcd's log reaches the disk fast enough."""
+    """The 99th percentile of etcd's write-ahead log (WAL) fsync latency is at most 10 ms."""
     if seen.snapshot.plan.external_etcd:
         return
     p99 = quantile(seen.host.fsync, 0.99)
     if p99 is None:
         yield unknown(
-            f"not known: {seen.host.missing.get('fsync', 'no sample yet')}",
-            "etcd's metrics contain it while etcd runs.",
+            f"etcd fsync latency is unknown: {seen.host.missing.get('fsync', 'no sample yet')}",
+            "This value comes from etcd's metrics, so etcd must be running.",
         )
         return
-    text, hint = f"p99 {p99 * 1000:.1f} ms since etcd started", remedies(seen.snapshot).fast_disk
+    text, hint = f"WAL fsync p99 is {p99 * 1000:.1f} ms since etcd started", remedies(seen.snapshot).fast_disk
     if p99 > FSYNC_FAIL:
         yield fail(text, hint)
     else:
@@ -134,7 +137,7 @@ def fsync(seen: NodeSeen) -> Iterator[Verdict]:
 
 @check("node.peers", gate=("before", "after"))
 def peers(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every node reaches every control-plane node on the ports they share."""
+    """Every node can reach every control-plane node on the required ports."""
     dials: dict[str, dict[str, str]] = {}
     for name, facts in snapshot.nodes.items():
         for target, error in (facts.host.peers if facts.host else {}).items():
@@ -147,16 +150,18 @@ def peers(snapshot: Snapshot) -> Iterator[Verdict]:
         lost = [name for name, error in views.items() if error]
         if not lost:
             continue
-        who = "no node reaches" if len(lost) == len(views) else f"{join(lost)} cannot reach"
+        who = "the other nodes" if len(lost) == len(views) else join(lost)
         why = next(error for error in views.values() if error)
         yield fail(
-            f"{who} its port {port}: {why}", f"Is the service on {node} up, and does a firewall let it pass?", node=node
+            f"port {port} is unreachable from {who}: {why}",
+            f"Check that the service on {node} is running and that no firewall blocks the port.",
+            node=node,
         )
     if not dials:
         if len(snapshot.control_plane) > 1:
-            yield unknown("no node reported its connections", "Make the nodes reachable over SSH, then ask again.")
+            yield unknown("no node reported its connections", "Restore SSH access to the nodes, then try again.")
     elif not any(error for views in dials.values() for error in views.values()):
-        yield ok(f"{sum(map(len, dials.values()))} paths between the nodes are open")
+        yield ok(f"{sum(map(len, dials.values()))} connections between nodes succeeded")
 
 
 def _cut_off(node: str, dials: Mapping[str, Mapping[str, str]]) -> bool:

@@ -40,13 +40,13 @@ def size(count: float) -> str:
 
 # The steps on the way into a node, in order: a problem with one means that those before it went well.
 STEPS = {
-    "ssh.reach": "port is open",
+    "ssh.reach": "SSH port is open",
     "ssh.host-key": "host key matches",
-    "ssh.login": "logged in",
-    "python3": "found",
-    "become-password": "accepted, or none needed",
-    "sudo": "works, or is not used",
-    "facts": "read",
+    "ssh.login": "SSH login succeeded",
+    "python3": "python3 is installed",
+    "become-password": "sudo password is accepted or not needed",
+    "sudo": "sudo works or is not used",
+    "facts": "host facts collected",
 }
 _DEFINITE = ("python3", "become-password", "sudo")  # a node that refuses fails; one that does not answer is unknown
 
@@ -86,10 +86,10 @@ def _supported(facts: MachineFacts, role: str) -> tuple[Level, str]:
     number = re.match(r"\d+(\.\d+)?", facts.os.get("VERSION_ID", ""))
     version = float(number.group()) if number else None
     if role != "load_balancer" and facts.machine not in ARCHITECTURES:  # balancers get no binaries
-        return "fail", f"{title}: no binaries for this machine type"
+        return "fail", f"{title}: no binaries for this CPU architecture"
     if name in OLDEST:
         if version is None:
-            return "warn", f"{title}: not a release"
+            return "warn", f"{title}: not a stable release"
         return ("ok", title) if version >= OLDEST[name] else ("fail", f"{title} is too old")
     if {name, *like} & {"rhel", "centos", "fedora"}:
         return ("warn", f"{title}: not tested") if (version or 0) >= OLDEST_RHEL else ("fail", f"{title} is too old")
@@ -110,7 +110,7 @@ def os_systemd(snapshot: PreflightSnapshot) -> Verdicts:
     """The host runs systemd. Versions older than 249 get a warning."""
     for state, facts in readable(snapshot):
         if not facts.systemd:
-            yield fail("systemd does not run here", "cpkit's services are systemd units.", node=state.name)
+            yield fail("systemd is not running", "cpkit requires systemd to run its services.", node=state.name)
         elif facts.systemd < OLDEST_SYSTEMD:
             text = f"systemd {facts.systemd} is older than {OLDEST_SYSTEMD}"
             yield warn(text, "Upgrade the operating system.", node=state.name)
@@ -124,33 +124,33 @@ def memory(snapshot: PreflightSnapshot) -> Verdicts:
         level: Level = "ok"
         if facts.memory < ENOUGH_MEMORY:
             level = "warn" if facts.memory >= LEAST_MEMORY else "fail"
-        hint = "Give it 2 GB: etcd and kube-apiserver are killed when memory runs out." if level != "ok" else ""
-        yield Verdict(level, size(facts.memory), hint, node=state.name)
+        hint = "Use at least 2 GB: etcd and kube-apiserver are killed when memory runs out." if level != "ok" else ""
+        yield Verdict(level, f"{size(facts.memory)} of memory", hint, node=state.name)
 
 
 def cpu(snapshot: PreflightSnapshot) -> Verdicts:
     """Each control-plane node has at least two CPUs."""
     for state, facts in readable(snapshot, "control_plane"):
         if facts.cpus < 2:
-            hint = "Give it two: with one, etcd misses heartbeats while kube-apiserver works."
-            yield warn("1 CPU", hint, node=state.name)
+            hint = "Use at least 2 CPUs. With one, etcd misses heartbeats while kube-apiserver is busy."
+            yield warn("only 1 CPU", hint, node=state.name)
         else:
             yield ok(f"{facts.cpus} CPUs", node=state.name)
 
 
 def _room(disk: Disk, enough: float, least: float) -> tuple[Level, str, str]:
     if disk.read_only:
-        return "fail", f"{disk.path} is mounted read-only", "Look for disk errors with `dmesg`, then remount it."
+        return "fail", f"{disk.path} is mounted read-only", "Check `dmesg` for disk errors, then remount it."
     if 0 <= disk.inodes < FEW_INODES:
         return (
             "fail",
             f"{disk.inodes} inodes free for {disk.path}",
-            f"Remove small files: `du --inodes -x {disk.path}`.",
+            f"Delete unneeded small files. To find them: `du --inodes -x {disk.path}`.",
         )
     text = f"{size(disk.free)} free for {disk.path}"
     if disk.free >= enough:
         return "ok", text, ""
-    hint = f"{size(enough)} are needed. See what fills it with `du -xh {disk.path} | sort -h | tail`."
+    hint = f"At least {size(enough)} is needed. See what uses the space with `du -xh {disk.path} | sort -h | tail`."
     return ("warn" if disk.free >= least else "fail"), text, hint
 
 
@@ -160,8 +160,8 @@ def _disks(snapshot: PreflightSnapshot, *kinds: str) -> Verdicts:
             if kind not in kinds:
                 continue
             if kind == "binaries" and disk.no_programs:
-                hint = f"Without `noexec`: mount --options remount,exec {disk.path}, and in /etc/fstab."
-                yield fail(f"{disk.path} is mounted so that no program runs from there", hint, node=state.name)
+                hint = f"Run `mount --options remount,exec {disk.path}`, and remove noexec from /etc/fstab."
+                yield fail(f"{disk.path} is mounted noexec, so binaries cannot run from it", hint, node=state.name)
             else:
                 yield Verdict(*_room(disk, *ROOM[kind]), node=state.name)
 
@@ -183,7 +183,7 @@ def clock_skew(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def units_tools(snapshot: PreflightSnapshot) -> Verdicts:
-    """The commands and packages the roles need are there or can be installed."""
+    """The required commands and packages are installed or available."""
     for state, facts in readable(snapshot):
         missing = [tool for tool in PACKAGE_OF if tool not in facts.tools]
         for tool in missing:
@@ -191,16 +191,16 @@ def units_tools(snapshot: PreflightSnapshot) -> Verdicts:
             yield fail(f"{tool} is missing", f"Install it: `apt-get install {package}`.", node=state.name)
         for package, found in facts.packages.items():
             if found in ("missing", "unknown"):
-                text = f"{package} is not installed, and no package of that name is known"
-                hint = f"If its package lists are only old, they are refreshed. Otherwise install {package} by hand."
+                text = f"{package} is not installed, and the package manager cannot find it"
+                hint = f"cpkit will refresh the package index. If that does not help, install {package} manually."
                 yield warn(text, hint, node=state.name)
         if not missing and not {"missing", "unknown"} & {*facts.packages.values()}:
             detail = ", ".join(f"{package} {found}" for package, found in facts.packages.items())
-            yield ok(detail or "all installed", node=state.name)
+            yield ok(detail or "all required packages are installed", node=state.name)
 
 
 def kubelet_host(snapshot: PreflightSnapshot) -> Verdicts:
-    """A kubelet starts on the machine, and Pods reach each other."""
+    """The host's swap, cgroup version, kernel modules, and MTU are suitable for the kubelet and Pod networking."""
     for state, facts in readable(snapshot):
         if state.node.role != "load_balancer":
             found = [fail(*problem, node=state.name) for problem in _kubelet_problems(snapshot, state, facts)]
@@ -208,80 +208,84 @@ def kubelet_host(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def container_runtime(snapshot: PreflightSnapshot) -> Verdicts:
-    """The machine can get cpkit's containerd, or has one that the kubelet works with."""
+    """The host can run cpkit-managed containerd, or the system containerd is compatible with the kubelet."""
     spec = snapshot.cluster.spec
     for state, facts in readable(snapshot):
         if state.node.role != "load_balancer":
             found = [*other_provider(facts.runtime, own=spec.own_runtime)]
             found += () if spec.own_runtime else too_old(containerd_version(facts.containerd), spec.kubernetes)
-            whose = "cpkit's containerd" if spec.own_runtime else f"the system's containerd {facts.containerd}".strip()
+            whose = "cpkit-managed containerd" if spec.own_runtime else f"system containerd {facts.containerd}".strip()
             yield from (each._replace(node=state.name) for each in found or [ok(whose)])
 
 
 def issuers_answer(snapshot: PreflightSnapshot) -> Verdicts:
-    """The control plane trusts the OIDC issuers as the inventory describes them."""
+    """The control-plane nodes can reach and verify the OIDC issuers in the inventory."""
     for state, facts in readable(snapshot, "control_plane"):
         found = [*issuer_problems(state.name, facts.issuers)]
-        yield from found or [ok(f"answering: {join(sorted(facts.issuers)) or 'none was asked'}", node=state.name)]
+        issuers = join(sorted(facts.issuers))
+        text = f"reachable OIDC issuers: {issuers}" if issuers else "no OIDC issuers were queried"
+        yield from found or [ok(text, node=state.name)]
 
 
 def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: MachineFacts) -> Iterator[tuple[str, str]]:
     spec = snapshot.cluster.spec
     if facts.swap and spec.kubelet_config.get("failSwapOn", True):
-        hint = "`swapoff --all`, and take it out of /etc/fstab. Or allow it: kubelet_config: {failSwapOn: false}"
-        yield "swap is on, and the kubelet does not start with it", hint
+        hint = "Run `swapoff --all` and remove swap from /etc/fstab. Or allow it: kubelet_config: {failSwapOn: false}"
+        yield "swap is enabled, which prevents the kubelet from starting", hint
     if not facts.unified_cgroups and spec.kubelet_config.get("failCgroupV1", True):
         hint = "Boot with systemd.unified_cgroup_hierarchy=1. Or allow it: kubelet_config: {failCgroupV1: false}"
-        yield "it has cgroup v1, and the kubelet does not start with it", hint
+        yield "the host uses cgroup v1, which prevents the kubelet from starting", hint
     unneeded = {"vxlan"} if spec.cluster_pod_network != "flannel" else set()
     if missing := sorted({*facts.missing_modules} - unneeded):
-        hint = "Install them, on Ubuntu with a package linux-modules-extra-…, or boot another kernel."
-        yield f"the kernel has no {join(missing)}", hint
+        hint = "Install the modules (on Ubuntu, from linux-modules-extra-…), or boot a different kernel."
+        yield f"missing kernel modules: {join(missing)}", hint
     if blocked := sorted({*facts.blocked_modules} - unneeded):
         hint = (
-            "Take what switches them off out of /etc/modprobe.d. If kernel.modules_disabled is 1, have them loaded "
-            "before: name them in /etc/modules-load.d, and reboot."
+            "Remove the entries that disable them from /etc/modprobe.d. If kernel.modules_disabled is 1, "
+            "list them in /etc/modules-load.d and reboot, so that they load first."
         )
-        yield f"the kernel may not load {join(blocked)}", hint
+        yield f"blocked kernel modules: {join(blocked)}", hint
     link = facts.interface_of(state.node.address)
     if link and spec.cluster_pod_network == "flannel" and link.mtu < spec.cluster_pod_mtu + VXLAN_HEADERS:
-        text = f"{link.name} carries {link.mtu} bytes a packet, too few for Pods that send {spec.cluster_pod_mtu}"
+        text = f"the MTU of {link.name} is {link.mtu}, too small for a Pod MTU of {spec.cluster_pod_mtu} plus VXLAN"
         yield (
             text,
-            f"Set cluster_pod_mtu: {link.mtu - VXLAN_HEADERS}, or raise the MTU of {link.name} on every machine.",
+            f"Set cluster_pod_mtu: {link.mtu - VXLAN_HEADERS}, or raise the MTU of {link.name} on every host.",
         )
 
 
 DNS_FILE = (
-    "Write {what} into a file on every node, as `nameserver 192.0.2.53`, and name the file in the inventory: "
+    "List {what} in a file on every node (for example `nameserver 192.0.2.53`), and set its path in the inventory: "
     "kubelet_config: {{resolvConf: /etc/resolv.pods.conf}}"
 )
 
 
 def dns_upstream(snapshot: PreflightSnapshot) -> Verdicts:
-    """The cluster's DNS, which runs on the control plane, has a server to ask for other names than its own."""
+    """CoreDNS, which runs on the control plane, has an upstream DNS server for names outside the cluster."""
     for state, facts in readable(snapshot):
         if state.node.role == "load_balancer":
             continue
         found = [] if "resolvConf" in snapshot.cluster.spec.kubelet_config else [*_dns_problems(state, facts)]
-        yield from found or [ok("Pods can use the machine's DNS servers", node=state.name)]
+        yield from found or [ok("Pods can use the host's DNS servers", node=state.name)]
 
 
 def _dns_problems(state: NodeState, facts: MachineFacts) -> Verdicts:
     if facts.loopback_dns:
         control_plane = state.node.role == "control_plane"
-        then = "the cluster's DNS would ask itself" if control_plane else "Pods without the cluster's DNS have none"
-        text = f"its only DNS server is {facts.loopback_dns}, which in a Pod is the Pod itself: {then}"
+        then = "CoreDNS would forward to itself" if control_plane else "Pods that bypass CoreDNS would have no DNS"
+        text = f"the host's only DNS server is loopback address {facts.loopback_dns}, which Pods cannot reach: {then}"
         # A control plane that exists may run without kubelets, and so without the cluster's DNS.
         verdict = fail if control_plane and not facts.marker_name else warn
-        yield verdict(text, DNS_FILE.format(what="the real servers"), node=state.name)
+        yield verdict(text, DNS_FILE.format(what="the upstream DNS servers"), node=state.name)
     for domain in facts.wildcards:
-        text = f"*.{domain} has a DNS record, and Pods look there first: example.org would be example.org.{domain}"
+        text = (
+            f"search domain has a wildcard record (*.{domain}): Pods would resolve example.org as example.org.{domain}"
+        )
         yield warn(text, DNS_FILE.format(what="the DNS servers, without that search domain,"), node=state.name)
 
 
 def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
-    """The packet filter lets Pods reach each other."""
+    """The host firewall allows forwarded Pod traffic."""
     spec = snapshot.cluster.spec
     for state, facts in readable(snapshot):
         if state.node.role == "load_balancer" or spec.cluster_pod_network != "flannel":
@@ -292,7 +296,7 @@ def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
             verdict = warn if facts.marker_name else fail
             yield verdict(*problem, node=state.name)
         if not dropped:
-            yield ok("the packet filter lets Pods through", node=state.name)
+            yield ok("the firewall allows Pod traffic", node=state.name)
 
 
 def etcd_fsync(snapshot: PreflightSnapshot) -> Verdicts:
@@ -302,12 +306,12 @@ def etcd_fsync(snapshot: PreflightSnapshot) -> Verdicts:
         if not found:
             continue
         if found.error or not found.count:
-            text = f"{found.path} cannot be written to: {found.error or 'no write finished in time'}"
-            yield fail(text, "etcd could not write there either.", node=state.name)
+            text = f"cannot write to {found.path}: {found.error or 'no write finished in time'}"
+            yield fail(text, "etcd must be able to write to this directory.", node=state.name)
             continue
-        text = f"p99 {found.p99_ms:.1f} ms in {found.path} ({found.count:,} writes)"
+        text = f"fsync p99 is {found.p99_ms:.1f} ms in {found.path} ({found.count:,} writes)"
         if found.p99_ms > SLOW_FSYNC_MS:
-            hint = "etcd needs less than 10 ms: use an SSD of its own, not one shared with other work."
+            hint = "etcd needs less than 10 ms. Use a dedicated SSD that no other workload shares."
             yield warn(text, hint, node=state.name)
         else:
             yield ok(text, node=state.name)
@@ -323,21 +327,19 @@ def _agreed(values: Iterable[str]) -> str:
 
 FREE = "machine.free"
 OTHER_TOOLS = {program for program, _ in RIVALS.values()}
-ANOTHER = (
-    "Use another machine. If that cluster is to end, end it on purpose: with the tool that made it, and after a backup."
-)
-ADOPT = f"{ANOTHER} cpkit can look after it meanwhile: cpkit adopt --help"
+ANOTHER = "Use a different host. To retire that cluster, back it up and tear it down with the tool that created it."
+ADOPT = f"{ANOTHER} Until then, cpkit can maintain it: cpkit adopt --help"
 
 
 def machine_free(snapshot: PreflightSnapshot) -> Verdicts:
-    """No machine is part of another cluster that runs."""
+    """No host is part of another running cluster."""
     machines = [*_compared(snapshot)]
     others = {runs.authority: runs for _, facts, difference, _ in machines if difference and (runs := facts.serves)}
     for state, facts, difference, advice in machines:
         # A node that is down is part of its cluster all the same.
         runs = facts.serves or (others.get(facts.authority) if difference and facts.authority else None)
         if not runs or not (difference or runs.tool in OTHER_TOOLS):
-            yield ok("no other cluster runs here", node=state.name)
+            yield ok("not part of another running cluster", node=state.name)
             continue
         known = (f"{runs.tool} {runs.version}".strip(), runs.api, runs.authority and f"CA sha256 {runs.authority[:12]}")
         text = f"part of a running cluster: {', '.join(filter(None, known))}"
@@ -347,7 +349,7 @@ def machine_free(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
-    """Refuse data of another cluster; what an earlier bootstrap of this one left is continued."""
+    """The host has no data from another cluster. An interrupted bootstrap of this cluster is resumed."""
     data_dir = snapshot.cluster.spec.etcd_data_dir
     for state, facts, difference, advice in _compared(snapshot):
         hint = f"{advice} If it is no longer needed: {_move_aside(facts, data_dir)}".strip()
@@ -357,7 +359,9 @@ def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
             found += _pod_networks(state, facts)
         yield from found
         if not found:
-            yield ok(f"already part of {snapshot.cluster.name}" if facts.marker_name else "none", node=state.name)
+            yield ok(
+                f"already part of {snapshot.cluster.name}" if facts.marker_name else "no leftovers", node=state.name
+            )
 
 
 def _compared(snapshot: PreflightSnapshot) -> Iterator[tuple[NodeState, MachineFacts, str, str]]:
@@ -370,18 +374,18 @@ def _compared(snapshot: PreflightSnapshot) -> Iterator[tuple[NodeState, MachineF
         difference = advice = ""
         if facts.marker_name not in ("", cluster):
             difference = f"belongs to the cluster {facts.marker_name} (/etc/cpkit/cluster.json)"
-            advice = "Use that cluster's inventory, or another machine."
+            advice = "Use that cluster's inventory, or a different host."
         elif not facts.marker_name:
             if (held or facts.serves) and not (facts.authority and facts.authority == authority):
-                difference = f"holds an earlier cluster: {join(held)}"
+                difference = f"has data from a previous cluster: {join(held)}"
         elif id_ and facts.marker_id != id_:
-            difference = f"belongs to another cluster that is also called {cluster} (id {facts.marker_id or 'none'})"
+            difference = f"belongs to another cluster that is also named {cluster} (id {facts.marker_id or 'none'})"
         elif facts.marker_node not in ("", state.name):
-            difference = f"this machine is {facts.marker_node} of {cluster}, not {state.name}"
+            difference = f"this host is node {facts.marker_node} of {cluster}, not {state.name}"
             advice = f"Give {state.name} its own ansible_host."
         elif authority and facts.authority and facts.authority != authority:
-            difference = f"its CA (sha256 {facts.authority[:12]}) differs from that of the other nodes"
-            advice = "If a CA is being replaced, finish that first: see `cpkit health`."
+            difference = f"its CA (sha256 {facts.authority[:12]}) differs from the CA on the other nodes"
+            advice = "If a CA rotation is in progress, finish it first. See `cpkit health`."
         yield state, facts, difference, advice
 
 
@@ -411,29 +415,29 @@ def _pod_networks(state: NodeState, facts: MachineFacts) -> Verdicts:
     """Find networks that containerd would use instead of writing the configuration of the cluster's."""
     if facts.pod_networks and GENERATED not in facts.pod_networks:
         where = ", ".join(f"/etc/cni/net.d/{name}" for name in facts.pod_networks)
-        hint = "Move it elsewhere, or uninstall what has installed it."
-        yield fail(f"Pods would use another network than the cluster's: {where}", hint, node=state.name)
+        hint = "Move the configuration elsewhere, or uninstall the CNI plugin that created it."
+        yield fail(f"Pods would use another CNI configuration instead of the cluster's: {where}", hint, node=state.name)
 
 
 def _units(state: NodeState, facts: MachineFacts, cluster: str) -> Verdicts:
     for name in (unit.name.removesuffix(".service") for unit in facts.units if unit.enabled):
         if name in RIVALS:
-            hint = f"Uninstall it, or `systemctl disable {name}`, or use another machine."
-            yield fail(f"{name} starts with the machine", hint, node=state.name)
+            hint = f"Uninstall it, run `systemctl disable {name}`, or use a different host."
+            yield fail(f"conflicting service {name} is enabled at boot", hint, node=state.name)
     if (
         state.node.role == "load_balancer"
         and facts.balancing_in_use
         and not (facts.balancing_managed or facts.marker_name == cluster)
     ):
-        text = "haproxy or keepalived is configured here for something else"
-        hint = "cpkit would replace /etc/haproxy/haproxy.cfg and /etc/keepalived/keepalived.conf: use another machine."
+        text = "haproxy or keepalived is already configured for another purpose"
+        hint = "cpkit would replace /etc/haproxy/haproxy.cfg and /etc/keepalived/keepalived.conf. Use a different host."
         yield fail(text, hint, node=state.name)
 
 
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104
 WHY = {
-    "timeout": "no answer",
-    "refused": "refused",
+    "timeout": "timed out",
+    "refused": "connection refused",
     "no route": "no route, or rejected by a firewall",
 }
 
@@ -445,8 +449,8 @@ def names_unique(snapshot: PreflightSnapshot) -> Verdicts:
         alike["hostname", facts.hostname.lower()].append(state.name)
         alike["machine ID", facts.machine_id].append(state.name)
     hints = {
-        "hostname": "Set another with `hostnamectl set-hostname NAME`: leases and API servers are told apart by it.",
-        "machine ID": "Clones, or one machine twice. On a clone: `rm /etc/machine-id; systemd-machine-id-setup`.",
+        "hostname": "Run `hostnamectl set-hostname NAME`. Leases and API servers are identified by hostname.",
+        "machine ID": "A clone, or a host listed twice. On a clone: `rm /etc/machine-id; systemd-machine-id-setup`.",
     }
     for state, facts in readable(snapshot):
         shared = False
@@ -454,9 +458,9 @@ def names_unique(snapshot: PreflightSnapshot) -> Verdicts:
             others = [name for name in alike[kind, value] if name != state.name]
             if others:
                 shared = True
-                yield fail(f"has the {kind} {value} of {join(others)}", hints[kind], node=state.name)
+                yield fail(f"has the same {kind} as {join(others)}: {value}", hints[kind], node=state.name)
         if not shared:
-            yield ok("each hostname belongs to one machine", node=state.name)
+            yield ok("hostname and machine ID are unique", node=state.name)
 
 
 def addresses_unique(snapshot: PreflightSnapshot) -> Verdicts:
@@ -466,14 +470,14 @@ def addresses_unique(snapshot: PreflightSnapshot) -> Verdicts:
         address = state.node.address
         others = [other.name for other, theirs in everyone if other is not state and theirs.interface_of(address)]
         if not facts.interface_of(address):
-            text = f"{address} is on none of its interfaces"
-            hint = "Set node_address in its host_vars to the address the other nodes reach it at."
+            text = f"{address} is not assigned to any interface on this host"
+            hint = "Set node_address in its host_vars to the address that the other nodes use to reach it."
             yield fail(text, hint, node=state.name)
         elif others:
-            hint = "Two machines with one address lose each other's packets. Give one of them another."
-            yield fail(f"{address} is also on {join(others)}", hint, node=state.name)
+            hint = "Duplicate IP addresses cause packet loss. Change the address of one host."
+            yield fail(f"{address} is also assigned to {join(others)}", hint, node=state.name)
         else:
-            yield ok("each address belongs to one machine", node=state.name)
+            yield ok("IP address is unique", node=state.name)
 
 
 def _ours(listener: Listener, facts: MachineFacts, cluster: str) -> bool:
@@ -494,7 +498,7 @@ def _holder(found: Listener) -> str:
 
 
 def ports_free(snapshot: PreflightSnapshot) -> Verdicts:
-    """The ports cpkit's services will listen on are free, or theirs already."""
+    """The required ports are free, or already in use by cpkit's own services."""
     cluster = snapshot.cluster
     for state, facts in readable(snapshot):
         needed = needed_ports(cluster, state.node)
@@ -504,15 +508,17 @@ def ports_free(snapshot: PreflightSnapshot) -> Verdicts:
             if _in_the_way(found, state.node.address) and not _ours(found, facts, cluster.name)
         }
         for (port, _), found in sorted(held.items()):
-            text = f"port {port}, needed for {needed.get(port, 'cpkit')}, is held by {_holder(found)}"
+            text = f"port {port}, needed for {needed.get(port, 'cpkit')}, is in use by {_holder(found)}"
             # No command: a load balancer, for one, may serve a cluster that this machine is no part of.
-            yield fail(text, "Find out who needs it, then move it to another port or machine.", node=state.name)
+            yield fail(
+                text, "Find out what depends on that process, then move it to another port or host.", node=state.name
+            )
         if not held:
-            yield ok("all that are needed", node=state.name)
+            yield ok("all required ports are available", node=state.name)
 
 
 def ports_reachable(snapshot: PreflightSnapshot) -> Verdicts:
-    """The ports of etcd, the API and the kubelets can be reached from where they are needed."""
+    """The etcd, API server, and kubelet ports are reachable from the hosts that need them."""
     failed: dict[tuple[str, str, str], dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
     for state in snapshot.nodes:
         if state.unmeasured:
@@ -523,7 +529,7 @@ def ports_reachable(snapshot: PreflightSnapshot) -> Verdicts:
             if dial.error:
                 failed[dial.node, dial.address, dial.error][state.name].append(dial.port)
         if not any(dial.error for dial in state.measured.dials):
-            yield ok("all that are needed", node=state.name)
+            yield ok("all required ports are reachable", node=state.name)
     busy = {state.name: state.measured.busy for state in snapshot.nodes if state.measured}
     for (target, address, why), callers in failed.items():
         yield from _unreached(target, address, why, callers, busy.get(target, {}))
@@ -539,28 +545,28 @@ def _unreached(
     for ports, who in by_ports.items():
         listed = ",".join(map(str, ports))
         if all(port in unopened for port in ports):
-            text = f"{target}:{listed} could not be tried from {join(who)} ({unopened[ports[0]]})"
+            text = f"{target}:{listed} could not be tested from {join(who)} ({unopened[ports[0]]})"
             yield unknown(text, "Run preflight again.", node=target)
             continue
         hint = (
-            f"Let TCP {listed} through to {address}: see `nft list ruleset` on {target}, then on "
-            f"{who[0] if len(who) == 1 else 'the others'}, then security groups and routes between them."
+            f"Allow TCP {listed} to {address}. Check `nft list ruleset` on {target}, then on "
+            f"{who[0] if len(who) == 1 else 'the other hosts'}, then the security groups and routes between them."
         )
         yield fail(f"{join(who)} cannot reach {target}:{listed} ({WHY.get(why, why)})", hint, node=target)
 
 
 def endpoint_binding(snapshot: PreflightSnapshot) -> Verdicts:
-    """The endpoint resolves, and the balancers' network carries it."""
+    """The API endpoint resolves, and its address is in the load balancers' subnet."""
     cluster = snapshot.cluster
     for state, facts in readable(snapshot, "load_balancer" if cluster.load_balancers else "control_plane"):
         host = cluster.endpoint.host
         if not facts.resolved:
-            hint = f"Add {host} to DNS or to /etc/hosts, or name an address in cluster_endpoint."
+            hint = f"Add {host} to DNS or to /etc/hosts, or use an IP address in cluster_endpoint."
             yield fail(f"{host} does not resolve", hint, node=state.name)
         elif cluster.load_balancers:
             yield _carried(state, facts, cluster.spec.load_balancer_interface)
         else:
-            yield ok(f"{host} is {join(list(facts.resolved))}", node=state.name)
+            yield ok(f"{host} resolves to {join(list(facts.resolved))}", node=state.name)
 
 
 def _carried(state: NodeState, facts: MachineFacts, wanted: str) -> Verdict:
@@ -568,20 +574,20 @@ def _carried(state: NodeState, facts: MachineFacts, wanted: str) -> Verdict:
     by_name = {interface.name: interface for interface in facts.interfaces}
     if wanted and wanted not in by_name:
         hint = f"Set load_balancer_interface to one of {join(sorted(by_name))}." if by_name else ""
-        return fail(f"it has no interface {wanted}", hint, node=state.name)
+        return fail(f"interface {wanted} does not exist", hint, node=state.name)
     interface = by_name[wanted] if wanted else facts.interface_of(state.node.address)
     if not interface:
         return unknown(
-            f"no interface of it carries {state.node.address}", "Set node_address in its host_vars.", node=state.name
+            f"no interface has the address {state.node.address}", "Set node_address in its host_vars.", node=state.name
         )
     if not any(vip in ip_interface(address).network for address in interface.addresses):
-        text = f"{vip} is outside the networks of {interface.name} ({', '.join(interface.addresses)})"
-        return warn(text, "Machines elsewhere reach it only if a route leads to the balancers.", node=state.name)
-    return ok(f"{vip} on {interface.name}", node=state.name)
+        text = f"VIP {vip} is outside the subnets of {interface.name} ({', '.join(interface.addresses)})"
+        return warn(text, "Other hosts can reach the VIP only if it is routed to the load balancers.", node=state.name)
+    return ok(f"VIP {vip} on {interface.name}", node=state.name)
 
 
 def vip_unused(snapshot: PreflightSnapshot) -> Verdicts:
-    """Nobody but our balancers answers for the VIP."""
+    """No host other than the cluster's load balancers uses the virtual IP (VIP)."""
     vips = {facts.resolved[0] for _, facts in readable(snapshot, "load_balancer") if facts.resolved}
     for vip in sorted(vips):
         answered = {mac for state in snapshot.nodes if (probe := _probe(vip, state)) for mac in probe.macs}
@@ -595,9 +601,9 @@ def vip_unused(snapshot: PreflightSnapshot) -> Verdicts:
         if troubles:
             continue
         if holders:
-            yield ok(f"{vip} is held by {join([state.name for state, _ in holders])}")
+            yield ok(f"VIP {vip} is held by {join([state.name for state, _ in holders])}")
         elif not snapshot.quick:
-            yield ok(f"{vip} is not in use")
+            yield ok(f"VIP {vip} is not in use")
 
 
 def _probe(vip: str, state: NodeState) -> VipProbe | None:
@@ -620,11 +626,11 @@ def _vip_holders(vip: str, holders: list[tuple[NodeState, MachineFacts]]) -> Ver
     for state, facts in holders:
         remove = "" if facts.serves else f": `{_remove(vip, facts)}`"  # clients may use it now
         if state.node.role == "control_plane":
-            hint = f"Choose another VIP, or take it away{remove}."
-            yield fail(f"{vip} is set on this control-plane node", hint, node=state.name)
+            hint = f"Choose another VIP, or remove the address{remove}."
+            yield fail(f"VIP {vip} is assigned to this control-plane node", hint, node=state.name)
         elif not _keeps_alive(facts):
-            hint = f"Nothing would take it away when this balancer fails{remove}."
-            yield warn(f"{vip} is set here, but keepalived does not run", hint, node=state.name)
+            hint = f"The VIP cannot fail over without keepalived. Remove the address{remove}."
+            yield warn(f"VIP {vip} is assigned to this host, but keepalived is not running", hint, node=state.name)
 
 
 def _remove(vip: str, facts: MachineFacts) -> str:
@@ -640,21 +646,23 @@ def _answered(vip: str, snapshot: PreflightSnapshot, holders: list[tuple[NodeSta
         if not probe:
             continue
         if probe.error:
-            yield unknown(f"could not ask who has {vip}: {probe.error}", "Run preflight again.", node=state.name)
+            yield unknown(
+                f"cannot check whether VIP {vip} is in use: {probe.error}", "Run preflight again.", node=state.name
+            )
         for who in _strangers(snapshot, probe.macs, ours):
             strangers.setdefault(who, state.name)
         if probe.answers and not holders:
-            strangers.setdefault(f"a machine elsewhere ({probe.answers})", state.name)
+            strangers.setdefault(f"a host on another network ({probe.answers})", state.name)
     for who, asked in strangers.items():
-        hint = "Choose an unused VIP: a cluster may be reached at this one."
-        yield fail(f"{vip} is in use: {asked} got an answer from {who}", hint)
+        hint = "Choose an unused VIP. This one may be another cluster's API endpoint."
+        yield fail(f"VIP {vip} is in use: {asked} got a reply from {who}", hint)
 
 
 def _strangers(snapshot: PreflightSnapshot, macs: tuple[str, ...], ours: set[str]) -> Iterator[str]:
     known = {i.mac: state.name for state, facts in readable(snapshot) for i in facts.interfaces}
     for mac in macs:
         if mac not in ours:
-            yield known.get(mac) or f"a machine outside this inventory ({mac})"
+            yield known.get(mac) or f"a host outside this inventory ({mac})"
 
 
 CHECKS: dict[str, Callable[[PreflightSnapshot], Verdicts]] = {

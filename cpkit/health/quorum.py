@@ -191,12 +191,12 @@ def leaving(members: Membership, names: Sequence[str]) -> tuple[MembershipStage,
         _refuse_without_quorum(stages[-1].members)
         left = without_member(stages[-1].members, member.name)
         if not left.voters:
-            raise Refused(f"{member.name} is the last member", hint="To take the cluster down: cpkit reset")
+            raise Refused(f"{member.name} is the last etcd member", hint="To tear down the cluster: cpkit reset")
         if not left.has_quorum:
             raise Refused(
-                f"without {member.name}, {len(left.healthy)} of {len(left.voters)} voters would be healthy, and "
-                f"{left.quorum} are needed",
-                hint="Bring the others back, or take those out first that are gone for good.",
+                f"without {member.name}, {len(left.healthy)} of {len(left.voters)} voters would be healthy; "
+                f"quorum needs {left.quorum}",
+                hint="Bring the other members back, or first remove the ones that are permanently lost.",
             )
         stages.append(MembershipStage(f"without {member.name}", left, member.name))
     return tuple(stages)
@@ -209,20 +209,22 @@ def joining(members: Membership, names: Sequence[str]) -> tuple[MembershipStage,
     if strangers := [m.name for m in members.members if m.state is State.LEARNER and m.name not in names]:
         name = quote(strangers[0])
         raise Refused(
-            f"{join(strangers)} is being added, and etcd takes one learner at a time",
-            hint=f"Finish that first: cpkit node add {name}; or give it up: cpkit node remove {name}",
+            f"{join(strangers)} is still being added, and etcd allows only one learner at a time",
+            hint=f"Finish adding it: cpkit node add {name}; or cancel: cpkit node remove {name}",
         )
     for name in (name for name in names if name not in voters):
         now = stages[-1].members
         _refuse_without_quorum(now)
         if len(now.voters) >= MOST:
-            raise Refused(f"{len(now.voters)} members are the most there should be", hint="etcd slows down with more.")
+            raise Refused(
+                f"etcd already has {len(now.voters)} voters; the maximum is {MOST}", hint="More members slow etcd down."
+            )
         absent = [member.name for member in now.voters if member.state is not State.HEALTHY]
         if absent and not with_member(now, name, State.SILENT).has_quorum:
             raise Refused(
                 f"{join(absent)} {'is' if len(absent) == 1 else 'are'} unhealthy: if {name} failed as well, "
-                f"{len(now.healthy)} of {len(now.voters) + 1} voters would be healthy, and "
-                f"{with_member(now, name).quorum} are needed",
+                f"{len(now.healthy)} of {len(now.voters) + 1} voters would be healthy; "
+                f"quorum needs {with_member(now, name).quorum}",
                 hint=f"Bring it back, or replace it: cpkit node replace {quote(absent[0])}",
             )
         stages.append(MembershipStage(f"with {name}", with_member(now, name), name))
@@ -245,16 +247,16 @@ def warn_if_even(count: int) -> str:
     """What is to be said of an even number of voters; nothing of an odd one."""
     if count % 2:
         return ""
-    return f"{count} voters tolerate no more failures than {count - 1}; add one more, or take one out"
+    return f"{count} voters tolerate no more failures than {count - 1}; add or remove one etcd member"
 
 
 def _refuse_to_leave_together(members: Membership, there: Sequence[Member]) -> None:
     voters = [member for member in there if member.state is not State.LEARNER]
     if len(voters) > 1 and len(members.voters) - len(voters) < members.quorum:
         raise Refused(
-            f"{join(member.name for member in voters)} are {len(voters)} of {len(members.voters)} voters; the others "
-            "are no majority, so writes could be lost",
-            hint=f"Take one out at a time: cpkit node remove {quote(voters[0].name)}",
+            f"{join(member.name for member in voters)} are {len(voters)} of {len(members.voters)} voters; "
+            "the remaining members are not a majority, so writes could be lost",
+            hint=f"Remove one node at a time: cpkit node remove {quote(voters[0].name)}",
         )
 
 
@@ -262,8 +264,8 @@ def _refuse_without_quorum(members: Membership) -> None:
     if not members.has_quorum:
         raise Refused(
             members.words(),
-            hint="Without a majority etcd changes no member. Bring members back: cpkit health; if they are gone for "
-            "good:\n  cpkit etcd recover",
+            hint="etcd cannot change its membership without quorum. Bring members back (see cpkit health).\n"
+            "  If they are permanently lost: cpkit etcd recover",
         )
 
 
@@ -304,21 +306,21 @@ def quorum_loss(snapshot: Snapshot) -> Loss:
         left = {name: way for name, way in silent.items() if name not in waiting}
         return Loss(members.words(), tuple(map(Survivor, waiting)), left, missing)
     if not statuses:
-        raise Unreachable("no etcd member answers", hint=_ways_back(silent))
+        raise Unreachable("no etcd member is responding", hint=_ways_back(silent))
     survivors = tuple(
         Survivor(name, max(status.terms, default=0), status.index, status.applied, status.revision)
         for name, status in statuses.items()
         if not status.learner
     )
     if not survivors:
-        raise Refused("only learners answer, and a learner may lack what was committed", hint=_ways_back(silent))
+        raise Refused("only learners are responding, and they may lack committed writes", hint=_ways_back(silent))
     ranked = sorted(survivors, key=lambda each: (-each.term, -each.applied, -each.revision, each.node))
     missing = max(0, members.quorum - len(survivors))  # those that answer are unhealthy only without the others
     return Loss(members.words(), tuple(ranked), silent, missing)
 
 
 START_TIMEOUT = 60.0  # seconds an etcd may take to read its data; after that it waits for others
-MOVED = """Give the old addresses back. Or, with the new ones in the inventory, take the data along:
+MOVED = """Restore the old addresses. Or put the new ones in the inventory and migrate the data:
   cpkit backup etcd, cpkit reset, cpkit restore etcd NAME"""
 
 
@@ -327,7 +329,7 @@ def refuse_moved_members(snapshot: Snapshot) -> None:
     hosts = {name: facts.host for name, facts in snapshot.control_plane.items() if facts.host and facts.host.etcd_data}
     gone = [f"{name} no longer has {host.etcd_lost_address}" for name, host in hosts.items() if host.etcd_lost_address]
     if gone:
-        raise Refused(f"etcd is to listen on addresses that are gone: {join(gone)}", hint=MOVED)
+        raise Refused(f"etcd is configured to listen on addresses that no longer exist: {join(gone)}", hint=MOVED)
 
 
 def _waited(snapshot: Snapshot, member: str) -> float:
@@ -357,10 +359,10 @@ def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
 def _way_back(snapshot: Snapshot, member: str) -> str:
     facts, remedy = snapshot.control_plane.get(member), remedies(snapshot)
     if facts is None or facts.host is None:
-        return f"the machine does not answer: power it on, or fix its network; then: {remedy.start_etcd}"
+        return f"the host is unreachable: power it on or fix its network, then: {remedy.start_etcd}"
     if facts.host.etcd_data:
-        return f"etcd is down, its data is intact: {remedy.start_etcd}; to see why it stopped: {remedy.logs('etcd')}"
-    return "etcd's data is missing: is its disk mounted?"
+        return f"etcd is down but its data is intact: {remedy.start_etcd}; to see why it stopped: {remedy.logs('etcd')}"
+    return "etcd's data is missing: check that its disk is mounted"
 
 
 def _ways_back(silent: Mapping[str, str]) -> str:
@@ -371,19 +373,20 @@ def refuse_avoidable_loss(found: Loss, lost: Set[str]) -> None:
     """Refused while any member may come back that is not named as `lost`: what it saw last is lost by a rebuild."""
     if strangers := sorted(lost - found.silent.keys()):
         raise UsageError(
-            f"--lost: {strangers[0]} is not a member that is down", hint=f"Members that are down: {join(found.silent)}."
+            f"--lost: {strangers[0]} is not one of the members that are down",
+            hint=f"Members that are down: {join(found.silent)}.",
         )
     if not found.missing:
         raise Refused(
-            "a majority of the voters runs, but they cannot reach each other, or have only just started",
-            hint="Wait a minute, and open port 2380 between them. See: cpkit health",
+            "a majority of voters is running, but they cannot reach each other or have only just started",
+            hint="Wait a minute, and check that port 2380 is open between them. See: cpkit health",
         )
     back = {name: way for name, way in found.silent.items() if name not in lost}
     if back:
         raise Refused(
-            f"quorum can be restored without losing anything: bring {join(back)} back",
-            hint=f"{_ways_back(back)}\n  A rebuild loses the writes that only they had. If they are gone for good: "
-            f"--lost {','.join(found.silent)}",
+            f"quorum can be restored without data loss: bring {join(back)} back",
+            hint=f"{_ways_back(back)}\n  A rebuild loses any writes that only those members have. "
+            f"If they are permanently lost: --lost {','.join(found.silent)}",
         )
 
 
@@ -393,12 +396,12 @@ def format_loss(found: Loss) -> str:
     for number, each in enumerate(found.survivors):
         mark = "→" if number == 0 else " "
         held = f"term {each.term}, index {each.index}, applied {each.applied}, revision {each.revision}"
-        held = held if each.index else "waits for a majority; its data is read for the backup"
+        held = held if each.index else "waiting for quorum; its data will be read for the backup"
         lines.append(f"  {mark} {each.node:{width}}  {held}")
     lines += [
         "",
-        "This rebuilds the cluster from the one whose data goes furthest, on every control-plane node of the",
-        "inventory. What only the others had seen is lost. A node that is left out of the inventory must never come",
-        "back with its old data: two of them could form the old cluster again.",
+        "This rebuilds etcd on every control-plane node in the inventory from the most up-to-date member.",
+        "Writes that only the other members received will be lost. Never restart a node that is no longer in the",
+        "inventory with its old data: two such nodes could form the old cluster again.",
     ]
     return "\n".join(lines)

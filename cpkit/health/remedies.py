@@ -13,19 +13,19 @@ class Remedies:
     """Where cpkit does, with services of systemd."""
 
     install = "Run cpkit bootstrap."
-    same_files = "Run cpkit bootstrap, which installs the same files everywhere."
-    same_flags = "See cpkit plan, then run cpkit reconfigure."
-    same_encryption = "Finish the rotation of its key: cpkit encryption rotate"
+    same_files = "Run cpkit bootstrap to install the same files on every node."
+    same_flags = "Review the changes with cpkit plan, then run cpkit reconfigure."
+    same_encryption = "Finish the encryption key rotation: cpkit encryption rotate"
     signer = (
-        "Put the key back. To keep it elsewhere, then switch the signer off in the inventory\n"
+        "Restore the key. If you want to store it elsewhere, next disable the signer in the inventory\n"
         "  (kube_controller_manager_extra_args: {controllers:\n"
         '  "*,bootstrapsigner,tokencleaner,-certificatesigningrequest-signing-controller"}), run cpkit reconfigure,\n'
         "  and remove the key again."
     )
-    forwarding = "Run cpkit reconfigure, which sets it."
-    register = "Run cpkit reconfigure, which has it register again."
+    forwarding = "Run cpkit reconfigure to enable it."
+    register = "Run cpkit reconfigure to register the node again."
     label = "Run cpkit reconfigure."
-    fast_disk = "etcd needs a fast disk of its own; slow ones cause elections. cpkit preflight measures it."
+    fast_disk = "Give etcd a fast, dedicated disk: slow disks cause elections. cpkit preflight measures it."
     quota = "etcd_quota_backend_bytes"
     odd_members = "See: cpkit node add --help, cpkit node remove --help"
     start_etcd = "systemctl start etcd"
@@ -34,7 +34,7 @@ class Remedies:
         return f"systemctl status {component}, journalctl -u {component}"
 
     def restart(self, component: str, node: str) -> str:
-        return f"cpkit gate before {node}, then restart {component} there."
+        return f"cpkit gate before {node}, then restart {component} on that node."
 
     def renew(self, _certificate: str) -> str:
         return "Renew it without a restart: cpkit rotate-certs"
@@ -45,10 +45,10 @@ class Remedies:
 
     def recover(self, _certificate: str) -> str:
         """What replaces a certificate that has expired."""
-        return "Renew it now: cpkit rotate-certs. If nothing works any more: cpkit rotate-certs --recover-expired"
+        return "Renew it now: cpkit rotate-certs. If the cluster is down: cpkit rotate-certs --recover-expired"
 
     def replace_ca(self) -> str:
-        return "Replace the CAs and all that they issued: cpkit rotate-certs --ca all"
+        return "Replace the CAs and every certificate they issued: cpkit rotate-certs --ca all"
 
     def add(self, node: str) -> str:
         return f"cpkit node add {node}"
@@ -73,20 +73,20 @@ ETCDCTL = (
 class KubeadmRemedies(Remedies):
     """Where kubeadm does, with static Pods. Each remedy is another one."""
 
-    install = f"The kubelet runs what is in {MANIFESTS}. Put its manifest back."
-    same_files = "Copy the right ones from another node."
-    same_flags = f"Compare {MANIFESTS}/kube-apiserver.yaml of the nodes."
+    install = f"Restore its static Pod manifest in {MANIFESTS}."
+    same_files = "Copy the correct files from another node."
+    same_flags = f"Compare {MANIFESTS}/kube-apiserver.yaml across the nodes."
     same_encryption = (
-        "Give all API servers the same --encryption-provider-config: Secrets are lost to one with other keys."
+        "Use the same --encryption-provider-config everywhere: an API server with other keys cannot read Secrets."
     )
-    signer = f"Put the key back, or take the flags --cluster-signing-* out of {MANIFESTS}/kube-controller-manager.yaml."
-    forwarding = "Set it now, and in /etc/sysctl.d: sysctl -w net.ipv4.ip_forward=1."
-    register = "Its kubelet registers it when it starts: systemctl restart kubelet."
-    label = "On it: kubeadm init phase mark-control-plane"
-    fast_disk = "etcd needs a fast disk of its own; slow ones cause elections."
+    signer = f"Restore the key, or remove the --cluster-signing-* flags from {MANIFESTS}/kube-controller-manager.yaml."
+    forwarding = "Run `sysctl -w net.ipv4.ip_forward=1`, and persist the setting in /etc/sysctl.d."
+    register = "The kubelet registers the node at startup: systemctl restart kubelet."
+    label = "On the node: kubeadm init phase mark-control-plane"
+    fast_disk = "Give etcd a fast, dedicated disk: slow disks cause leader elections."
     quota = f"--quota-backend-bytes in {MANIFESTS}/etcd.yaml"
     odd_members = "See: kubeadm join --help, kubeadm reset --help"
-    start_etcd = f"systemctl start kubelet, with {MANIFESTS}/etcd.yaml in its place"
+    start_etcd = f"systemctl start kubelet, with {MANIFESTS}/etcd.yaml in place"
 
     def logs(self, component: str) -> str:
         if component == "kubelet":
@@ -95,23 +95,23 @@ class KubeadmRemedies(Remedies):
 
     def restart(self, component: str, node: str) -> str:
         manifest = f"{MANIFESTS}/{component}.yaml"
-        return f"cpkit gate before {node}, then move {manifest} away there, and back once its process has ended."
+        return f"cpkit gate before {node}, then move {manifest} away on that node, and back once the process exits."
 
     def renew(self, certificate: str) -> str:
         if certificate.startswith(KUBELET_PKI):
-            return "The kubelet renews it while it reaches the API: journalctl -u kubelet"
+            return "The kubelet renews it automatically if it can reach the API server. See: journalctl -u kubelet"
         return super().renew(certificate)
 
     def issue(self, certificate: str) -> str:
         if certificate.startswith(KUBELET_PKI):
             return self.renew(certificate)
         return (
-            "Move what is wrong aside, then: kubeadm init phase certs all --config FILE, or phase kubeconfig all.\n"
+            "Move the invalid files aside, then: kubeadm init phase certs all --config FILE, or phase kubeconfig all.\n"
             "  FILE is the ClusterConfiguration in: kubectl -n kube-system get configmap kubeadm-config -o yaml"
         )
 
     def replace_ca(self) -> str:
-        return "kubeadm replaces none: https://kubernetes.io/docs/tasks/tls/manual-rotation-of-ca-certificates/"
+        return "kubeadm cannot rotate CAs: https://kubernetes.io/docs/tasks/tls/manual-rotation-of-ca-certificates/"
 
     def add(self, node: str) -> str:
         return f"on {node}, kubeadm reset, and then kubeadm join --control-plane"
@@ -126,9 +126,9 @@ class KubeadmRemedies(Remedies):
 class KubesprayRemedies(KubeadmRemedies):
     """Where kubespray does, whose next run would undo what is changed by hand. Its etcd is a service."""
 
-    install = same_flags = label = "Run kubespray's cluster.yml."
-    quota = "kubespray's etcd_quota_backend_bytes"
-    odd_members = "Add one with kubespray's cluster.yml, or take one out with its remove-node.yml."
+    install = same_flags = label = "Run Kubespray's cluster.yml."
+    quota = "Kubespray's etcd_quota_backend_bytes"
+    odd_members = "Add a member with Kubespray's cluster.yml, or remove one with its remove-node.yml."
     start_etcd = Remedies.start_etcd
 
     def logs(self, component: str) -> str:
@@ -141,8 +141,10 @@ class KubesprayRemedies(KubeadmRemedies):
         if certificate.startswith(KUBELET_PKI):
             return super().renew(certificate)
         if "etcd" in certificate:
-            return "Run kubespray's cluster.yml with force_etcd_cert_refresh=true. For its file: cpkit certs -o json"
-        return "On one control-plane node after the other, run kubespray's k8s-certs-renew.sh"
+            return (
+                "Run Kubespray's cluster.yml with force_etcd_cert_refresh=true. To find the file: cpkit certs -o json"
+            )
+        return "Run Kubespray's k8s-certs-renew.sh on each control-plane node, one at a time."
 
     def issue(self, certificate: str) -> str:
         return self.renew(certificate)
@@ -151,7 +153,7 @@ class KubesprayRemedies(KubeadmRemedies):
         return self.renew(certificate)
 
     def add(self, node: str) -> str:
-        return f"kubespray's remove-node.yml with node={node}, and then its cluster.yml"
+        return f"Kubespray's remove-node.yml with node={node}, and then its cluster.yml"
 
     def remove(self, member: MemberRow, leader: str) -> str:
         return f"on {leader}, etcdctl.sh member remove {member.id}"
@@ -168,7 +170,9 @@ class ExternalEtcdRemedies(KubeadmRemedies):
 
     def renew(self, certificate: str) -> str:
         return (
-            "Have the CA of the external etcd issue a new one." if "etcd" in certificate else super().renew(certificate)
+            "Issue a new certificate from the external etcd's CA."
+            if "etcd" in certificate
+            else super().renew(certificate)
         )
 
     def issue(self, certificate: str) -> str:
@@ -178,10 +182,10 @@ class ExternalEtcdRemedies(KubeadmRemedies):
         return self.renew(certificate) if "etcd" in certificate else super().recover(certificate)
 
     def add(self, node: str) -> str:
-        return f"etcdctl member add {node}, as etcd's manual shows; or correct cluster_external_etcd"
+        return f"etcdctl member add {node} (see the etcd documentation), or correct cluster_external_etcd"
 
     def remove(self, member: MemberRow, _leader: str) -> str:
-        return f"etcdctl member remove {member.id}. If it is a new one, add it to cluster_external_etcd"
+        return f"etcdctl member remove {member.id}. If it is a new member, add it to cluster_external_etcd"
 
 
 REMEDIES = {"cpkit": Remedies(), "kubeadm": KubeadmRemedies(), "kubespray": KubesprayRemedies()}

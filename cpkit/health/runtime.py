@@ -7,7 +7,7 @@ from cpkit.health.checks import Verdict, check, fail, ok, unknown, warn
 from cpkit.snapshot.model import Runtime, Snapshot
 from cpkit.versions import Version, version_table
 
-OWN = "Or have it replaced: containerd_provider: cpkit"
+OWN = "Or let cpkit manage containerd with containerd_provider: cpkit"
 
 
 def containerd_version(text: str) -> Version | None:
@@ -21,21 +21,24 @@ def too_old(found: Version | None, kubernetes: Version, *, layout: str = "cpkit"
     row = version_table().minors.get(kubernetes.series)
     if found is None or row is None:
         return
-    hint = f"Install {row.containerd_tested} or newer. {OWN if layout == 'cpkit' else ''}".strip()
+    hint = f"Install containerd {row.containerd_tested} or newer. {OWN if layout == 'cpkit' else ''}".strip()
     if found < row.containerd_floor:
         yield fail(f"containerd {found} is too old: Kubernetes {kubernetes.series} needs {row.containerd_floor}", hint)
     elif found < row.containerd_tested:
-        yield warn(f"containerd {found} is not tested with Kubernetes {kubernetes.series} by its makers", hint)
+        yield warn(f"containerd {found} is not tested upstream with Kubernetes {kubernetes.series}", hint)
 
 
 def other_provider(runtime: Runtime, *, own: bool) -> Iterator[Verdict]:
     """Why a machine cannot get the containerd that the inventory asks for."""
     if own and runtime.docker and not runtime.own:
-        hint = "Switch it off: `systemctl disable --now docker.socket docker`. Or share it: containerd_provider: system"
-        yield fail("Docker uses its containerd, which cpkit would replace", hint)
+        hint = (
+            "Disable Docker: `systemctl disable --now docker.socket docker`. "
+            "Or share its containerd with containerd_provider: system"
+        )
+        yield fail("Docker uses this host's containerd, which cpkit would replace", hint)
     if runtime.own and not own:
-        hint = "Put containerd_provider back. The system's runs on machines that are new, or were reset."
-        yield fail("it runs cpkit's containerd, whose containers an older one cannot take over", hint)
+        hint = "Revert containerd_provider. Only new or reset hosts can use the system containerd."
+        yield fail("the host runs cpkit-managed containerd, and an older version cannot take over its containers", hint)
 
 
 def node_runtimes(snapshot: Snapshot) -> dict[str, Version]:
@@ -60,15 +63,15 @@ def kept_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Verdict]:
 
 @check("runtime.version")
 def runtimes(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every Node has cpkit's containerd, or one that is tested with its Kubernetes."""
+    """Every node runs cpkit-managed containerd, or a version that is tested with its Kubernetes version."""
     if snapshot.kube_nodes is None:
-        yield unknown("no API server listed the Nodes", "See api.ready.")
+        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
     kubernetes = Version.parse(snapshot.plan.kubernetes)
     found = [
-        warn(f"containerd {version} is not the one that cpkit installs", "Run cpkit reconfigure.", node=name)
+        warn(f"containerd {version} is not the version that cpkit installs", "Run cpkit reconfigure.", node=name)
         for name, version in outdated_runtimes(snapshot, kubernetes).items()
     ]
     # They run, so this is no reason to call the cluster unhealthy.
     found += [each._replace(level="warn") for each in kept_runtimes(snapshot, kubernetes)]
-    yield from found or [ok("no Node has an outdated container runtime")]
+    yield from found or [ok("no node has an outdated container runtime")]

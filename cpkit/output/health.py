@@ -1,6 +1,7 @@
 """Print the health of a cluster as tables, text, JSON or Prometheus metrics."""
 
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -19,7 +20,7 @@ from cpkit.health.control_plane import ELECTED, holder, leases
 from cpkit.health.gate import format_tolerance, stoppable_nodes
 from cpkit.health.load_balancers import vip_holders
 from cpkit.health.nodes import quantile
-from cpkit.health.quorum import leader, membership
+from cpkit.health.quorum import leader, membership, plural
 from cpkit.snapshot.model import KubeNode, NodeFacts, Snapshot
 
 MARKS: dict[Level, tuple[str, str]] = {
@@ -84,7 +85,7 @@ def nodes_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
             Text(name, "bold"),
             marked_cell(findings_about(findings, name, ("kubelet.",)), _kube_node(node)),
             Text(node.runtime.replace("://", " ") if node else "?"),
-            marked_cell(findings_about(findings, name, ("dns.",)), "answers" if dns == "" else "no answer"),
+            marked_cell(findings_about(findings, name, ("dns.",)), "ok" if dns == "" else "no reply"),
             marked_cell(findings_about(findings, name, ("certs.",)), _certificates(snapshot, facts) if facts else "?"),
             Text(node.version if node else "?"),
         )
@@ -98,7 +99,7 @@ def _kube_node(node: KubeNode | None) -> str:
 
 
 def balancers_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
-    table = compact_table("balancer", "services", "servers up", "endpoint")
+    table = compact_table("load balancer", "services", "servers up", "endpoint")
     holders = vip_holders(snapshot)
     for name, node in snapshot.load_balancers.items():
         servers = node.host.servers if node.host else {}
@@ -114,7 +115,7 @@ def balancers_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
 
 
 def etcd_table(snapshot: Snapshot) -> Table:
-    table = compact_table("etcd", "term", "applied", "behind", "database", "in use", "fsync p99", "keys", "version")
+    table = compact_table("etcd", "term", "applied", "behind", "database", "in use", "fsync p99", "hash", "version")
     statuses = snapshot.etcd.statuses
     top = max((status.index for status in statuses.values()), default=0)
     for name, status in statuses.items():
@@ -171,7 +172,7 @@ def _controller(findings: Sequence[Finding], node: NodeFacts, name: str, elected
         return marked_cell(mine, "unknown")
     if not unit.running:
         return marked_cell(mine, STATES.get(unit.state, unit.state))
-    return marked_cell(mine, "leads" if elected.get(name) == node.name else "standby")
+    return marked_cell(mine, "leader" if elected.get(name) == node.name else "standby")
 
 
 def _certificates(snapshot: Snapshot, node: NodeFacts) -> str:
@@ -209,9 +210,9 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
     if level in {"fail", "unknown"}:
         reason = next((finding for finding in findings if finding.level == level), None)
         text.append(f"\n{reason.node or 'cluster'}: {reason.text}" if reason else "", style)
-    answer = "was not asked" if probe is None else f"answers in {probe.seconds * 1000:.0f} ms"
+    answer = "was not checked" if probe is None else f"responded in {probe.seconds * 1000:.0f} ms"
     if probe and not probe.ok:
-        answer = f"does not answer: {probe.error or f'HTTP {probe.status}'}"
+        answer = f"is unavailable: {probe.error or f'HTTP {probe.status}'}"
     well = probe is not None and probe.ok
     text.append(f"\nhttps://{plan.endpoint_host}:{plan.endpoint_port} {answer}", "dim" if well else "bold red")
     at = datetime.fromtimestamp(snapshot.taken).astimezone().strftime("%H:%M:%S")
@@ -219,7 +220,7 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
         text,
         title=Text.assemble((plan.cluster, "bold"), f"  Kubernetes {plan.kubernetes}  etcd {plan.etcd}"),
         title_align="left",
-        subtitle=f"{at}, read in {snapshot.seconds:.1f} s",
+        subtitle=f"{at}, checked in {snapshot.seconds:.1f} s",
         subtitle_align="right",
         border_style=style,
         box=box.ROUNDED,
@@ -229,10 +230,7 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
 def findings_table(findings: Sequence[Finding], *, everything: bool) -> RenderableType:
     """Findings by urgency with their advice, and their number; those that are well only on demand."""
     shown = [finding for finding in findings if everything or finding.level != "ok"]
-    words = {"ok": "fine", "warn": "with a warning", "fail": "failed", "unknown": "unknown"}
-    counts = ((level, sum(finding.level == level for finding in findings)) for level in URGENCY)
-    parts = (part for level, count in counts if count for part in ((f"{count} {words[level]}", MARKS[level][1]), "  "))
-    total = Text.assemble(*parts, (f"of {len(findings)} findings", "dim"))
+    total = _totals(findings)
     table = Table(box=None, show_header=False, pad_edge=False, padding=(0, 1, 0, 0))
     for column in range(3):
         table.add_column(no_wrap=True, max_width=(1, 14, 20)[column])
@@ -254,36 +252,49 @@ def findings_table(findings: Sequence[Finding], *, everything: bool) -> Renderab
     return Group(table, Text(), total) if shown else total
 
 
+def _totals(findings: Sequence[Finding]) -> Text:
+    """Count the findings by level, for example `150 passed, 3 warnings`."""
+    counts = Counter(finding.level for finding in findings)
+    words: dict[Level, str] = {
+        "ok": "passed",
+        "warn": plural("warning", counts["warn"]),
+        "fail": "failed",
+        "unknown": "unknown",
+    }
+    parts = [Text(f"{counts[level]} {word}", MARKS[level][1]) for level, word in words.items() if counts[level]]
+    return Text(", ").join(parts) if parts else Text("no findings", "dim")
+
+
 SCHEMA = 1
 VERDICTS = {0: "healthy", 3: "not healthy", 4: "unknown"}
 LEVELS = {"ok": 0, "warn": 1, "fail": 2, "unknown": 3}
 Sample = tuple[str, dict[str, str], float]
 HELP = {
-    "cpkit_healthy": "1 if healthy, 0 if not or unknown.",
-    "cpkit_check_level": "Worst finding of a check on a node: 0 ok, 1 warn, 2 fail, 3 unknown.",
-    "cpkit_snapshot_timestamp_seconds": "When the snapshot was taken.",
-    "cpkit_snapshot_duration_seconds": "How long reading it took.",
-    "cpkit_etcd_voters": "Voting members.",
-    "cpkit_etcd_voters_healthy": "Voting members that serve.",
-    "cpkit_etcd_fault_tolerance": "How many more voters may fail without losing quorum.",
-    "cpkit_etcd_has_quorum": "1 if enough voters are known to be healthy.",
-    "cpkit_etcd_leader": "1 for the node that leads.",
-    "cpkit_etcd_term": "Raft term the member is in.",
-    "cpkit_etcd_applied_index": "Last raft entry the member applied.",
-    "cpkit_etcd_db_size_bytes": "Size of the member's database file.",
-    "cpkit_etcd_db_in_use_bytes": "Bytes of it in use.",
-    "cpkit_etcd_db_quota_bytes": "Size at which etcd refuses writes.",
-    "cpkit_etcd_fsync_p99_seconds": "99th percentile of log writes since etcd started.",
+    "cpkit_healthy": "1 if the cluster is healthy, 0 if it is unhealthy or its health is unknown.",
+    "cpkit_check_level": "Worst result of a check on a node: 0 ok, 1 warn, 2 fail, 3 unknown.",
+    "cpkit_snapshot_timestamp_seconds": "Unix time at which the cluster's state was collected.",
+    "cpkit_snapshot_duration_seconds": "Time taken to collect the cluster's state.",
+    "cpkit_etcd_voters": "Number of voting etcd members.",
+    "cpkit_etcd_voters_healthy": "Number of healthy voting etcd members.",
+    "cpkit_etcd_fault_tolerance": "Number of additional etcd voters that can fail without losing quorum.",
+    "cpkit_etcd_has_quorum": "1 if a majority of etcd voters is known to be healthy.",
+    "cpkit_etcd_leader": "1 if the member is the etcd leader.",
+    "cpkit_etcd_term": "Current Raft term of the etcd member.",
+    "cpkit_etcd_applied_index": "Index of the last Raft entry that the etcd member applied.",
+    "cpkit_etcd_db_size_bytes": "Size of the etcd member's database file.",
+    "cpkit_etcd_db_in_use_bytes": "Bytes in use in the etcd member's database file.",
+    "cpkit_etcd_db_quota_bytes": "Database size at which etcd rejects writes.",
+    "cpkit_etcd_fsync_p99_seconds": "99th percentile of WAL fsync latency since etcd started.",
     "cpkit_api_ready": "1 if the API server is ready.",
-    "cpkit_api_ready_seconds": "How long /readyz took.",
+    "cpkit_api_ready_seconds": "Response time of the API server's /readyz.",
     "cpkit_endpoint_ready": "1 if the API is ready through its endpoint.",
-    "cpkit_endpoint_seconds": "How long /readyz took through the endpoint.",
-    "cpkit_lease_age_seconds": "Time since the holder renewed its lease.",
-    "cpkit_vip_held": "1 if the balancer holds the endpoint's address.",
-    "cpkit_balancer_server_up": "1 if the balancer sees the API server up.",
-    "cpkit_certificate_not_after_seconds": "When the certificate expires.",
-    "cpkit_clock_offset_seconds": "How far the node's clock is ahead of this machine's.",
-    "cpkit_disk_free_ratio": "Free part of the file system under etcd's data directory.",
+    "cpkit_endpoint_seconds": "Response time of /readyz through the API endpoint.",
+    "cpkit_lease_age_seconds": "Time since the leader lease was last renewed.",
+    "cpkit_vip_held": "1 if the load balancer holds the virtual IP.",
+    "cpkit_balancer_server_up": "1 if the load balancer reports the API server as up.",
+    "cpkit_certificate_not_after_seconds": "Unix time at which the certificate expires.",
+    "cpkit_clock_offset_seconds": "How far the node's clock is ahead of the host that runs cpkit.",
+    "cpkit_disk_free_ratio": "Fraction of free space on the file system that holds etcd's data directory.",
 }
 
 

@@ -200,7 +200,7 @@ def test_leadership_moves_to_the_chosen_member(cluster: EtcdCluster) -> None:
     with pytest.raises(UsageError):
         etcd_maintenance.move_leader(cluster.access, "cp9")
     follower = next(name for name in HOSTS if name != to)
-    with cluster.members[follower].paused(), pytest.raises(Unreachable, match="does not answer"):
+    with cluster.members[follower].paused(), pytest.raises(Unreachable, match=f"{follower}: etcd is not responding"):
         etcd_maintenance.move_leader(cluster.access, follower)
     assert leader(cluster.snapshot()) == to
 
@@ -297,7 +297,7 @@ def test_a_frozen_member_blocks_defragmentation_of_the_others(
     planned = etcd_maintenance.plan_defragmentation(cluster.snapshot(), options)
     frozen = planned.wanted[1]
     with cluster.members[frozen].paused():
-        with pytest.raises(Refused, match=f"{planned.wanted[0]} cannot be defragmented now: .*1 of 3 voters"):
+        with pytest.raises(Refused, match=f"{planned.wanted[0]} cannot be defragmented now: gate.floor: .*1 of 3"):
             etcd_maintenance.defragment_members(cluster.access, planned, options, RecordedView())
         assert etcd_maintenance.plan_defragmentation(cluster.snapshot(), options).obstacles
     assert cluster.calls == []

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import Counter
 from functools import cache
 
 import pytest
@@ -37,6 +38,14 @@ def test_the_page_names_every_node_without_truncation(name: str, width: int) -> 
 def test_the_page_leads_with_the_verdict_and_the_fault_tolerance() -> None:
     assert "● HEALTHY 3 voters, 3 healthy: tolerates 1 failure" in rendered("healthy", 120)
     assert "✗ NOT HEALTHY no quorum: 3 voters" in rendered("two_off", 120)
+
+
+def test_the_footer_counts_the_findings_by_level() -> None:
+    levels = Counter(finding.level for finding in judge(captured("one_off")))
+    footer = rendered("one_off", 120).splitlines()[-1]
+    assert [int(count) for count in re.findall(r"\d+", footer)] == [
+        levels[level] for level in ("ok", "warn", "fail", "unknown") if levels[level]
+    ]
 
 
 def test_passed_checks_are_listed_only_on_request() -> None:

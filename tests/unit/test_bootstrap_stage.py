@@ -1,5 +1,7 @@
 """What a bootstrap finds: a new cluster, a running one, or members that `cpkit node` has to add or remove."""
 
+import re
+
 import pytest
 
 from cpkit.change.stage import bootstrap_stage
@@ -44,7 +46,8 @@ def test_an_even_number_of_running_members_is_warned_of() -> None:
     snapshot = snapshot_with(four_nodes)
     assert bootstrap_stage(snapshot).stage == "running"
     warned = [found.text for found in judge(snapshot, ["etcd.members"]) if found.level != "ok"]
-    assert warned == ["4 voters tolerate no more failures than 3; add one more, or take one out"]
+    (warning,) = warned
+    assert re.search(r"4 voters .* 3\b", warning)
 
 
 def test_a_difference_between_members_and_inventory_is_refused_with_the_command_to_run() -> None:

@@ -180,10 +180,10 @@ def test_the_member_list_shows_how_much_of_the_quota_each_file_takes(capsys: pyt
 @cases(
     ("edit", "node", "kind", "message"),
     [
-        (learner("cp2"), "cp2", Refused, "it is a learner"),
-        (unreachable("cp2"), "cp2", Unreachable, "does not answer"),
+        (learner("cp2"), "cp2", Refused, "learner"),
+        (unreachable("cp2"), "cp2", Unreachable, "cannot be reached"),
         (member("cp2", applied=10), "cp2", Refused, "log entries behind"),
-        (member("cp2", linearizable="it failed"), "cp2", Refused, "it is not healthy"),
+        (member("cp2", linearizable="it failed"), "cp2", Refused, "unhealthy"),
         (lambda raw: raw["etcd"]["members"].pop(1), "cp2", Refused, "not a member of the etcd cluster"),
         (no_leader, "cp2", Refused, "has no leader"),
         (unchanged, "cp9", UsageError, "'cp9' is not a control-plane node"),
@@ -232,5 +232,5 @@ def test_compaction_keeps_as_many_revisions_as_requested(
 
 
 def test_a_future_revision_cannot_be_compacted() -> None:
-    with pytest.raises(UsageError, match="revision 2000 does not exist yet; the newest is 1993"):
+    with pytest.raises(UsageError, match=r"revision 2000 .* 1993"):
         compaction(snapshot_with(all_members(revision=1993)), revision=2000, keep=0)

@@ -126,9 +126,9 @@ def test_a_dead_member_of_three_can_be_replaced_and_no_other_added() -> None:
         "2 voters, 2 healthy, quorum 2: tolerates no failure",
         "3 voters, 3 healthy, quorum 2: tolerates 1 failure",
     ]
-    with pytest.raises(Refused, match=r"cp3 is unhealthy.*2 of 4.*3 are needed"):
+    with pytest.raises(Refused, match=r"cp3 is unhealthy.*2 of 4.*needs 3"):
         joining(members, ["cp4"])
-    with pytest.raises(Refused, match=r"without cp1, 1 of 2 voters would be healthy, and 2 are needed"):
+    with pytest.raises(Refused, match=r"without cp1, 1 of 2 .*needs 2"):
         leaving(members, ["cp1"])
 
 
@@ -153,9 +153,9 @@ def test_an_interrupted_replacement_resumes_from_the_members_state() -> None:
 
 
 def test_the_last_member_cannot_be_removed_and_no_eighth_added() -> None:
-    with pytest.raises(Refused, match="last member"):
+    with pytest.raises(Refused, match="last etcd member"):
         leaving(voters(H), ["cp1"])
-    with pytest.raises(Refused, match="7 members are the most"):
+    with pytest.raises(Refused, match="maximum is 7"):
         joining(voters(*[H] * 7), ["cp8"])
 
 

@@ -335,13 +335,13 @@ def dials(*failed: tuple[str, int, str]) -> Measured:
 def test_a_blocked_port_is_reported_with_both_nodes() -> None:
     dropped = dials(("cp2", 2379, ""), ("cp2", 2380, "timeout"), ("cp3", 2380, ""))
     found = only_problem(state("cp1", measured=dropped))
-    assert found.text == "cp1 cannot reach cp2:2380 (no answer)"
+    assert found.text == "cp1 cannot reach cp2:2380 (timed out)"
     assert "to 10.0.0.2" in found.hint
 
 
 def test_a_port_that_several_nodes_cannot_reach_is_one_finding() -> None:
     found = only_problem(*(state(name, measured=dials(("cp2", 2380, "timeout"))) for name in ("cp1", "cp3")))
-    assert (found.node, found.text) == ("cp2", "cp1 and cp3 cannot reach cp2:2380 (no answer)")
+    assert (found.node, found.text) == ("cp2", "cp1 and cp3 cannot reach cp2:2380 (timed out)")
 
 
 def test_unreachable_ports_of_one_node_are_one_finding() -> None:
@@ -387,11 +387,9 @@ def test_a_vip_held_by_the_clusters_load_balancer_is_accepted() -> None:
 
 def test_a_load_balancer_may_take_the_vip_between_two_probes() -> None:
     assert problems(with_facts("lb2", units=(KEEPALIVED,)), vip_answers("lb1", mac("lb2"))) == []
-    assert "an answer from lb2" in only_problem(vip_answers("lb1", mac("lb2"))).text, (
-        "without keepalived it must not have it"
-    )
+    assert "from lb2" in only_problem(vip_answers("lb1", mac("lb2"))).text, "without keepalived it must not have it"
     found = only_problem(with_facts("cp2", units=(KEEPALIVED,)), vip_answers("lb1", mac("cp2")))
-    assert "an answer from cp2" in found.text
+    assert "from cp2" in found.text
 
 
 def test_a_vip_on_a_load_balancer_without_keepalived_is_warned_of() -> None:
@@ -502,7 +500,7 @@ def test_machines_of_a_running_cluster_are_told_with_its_name_and_no_command() -
     (text,), (hint,) = {each.text for each in found}, {each.hint for each in found}
     assert text == "part of a running cluster: kubeadm v1.36.3, https://10.0.0.99:6443, CA sha256 9e059bdcd85d"
     assert "`" not in hint
-    assert "another machine" in hint
+    assert "different host" in hint
     assert "cpkit adopt" in hint
 
 
@@ -511,8 +509,8 @@ def test_machines_of_a_running_cluster_are_told_with_its_name_and_no_command() -
     [
         ({"marker_name": "staging"}, "belongs to the cluster staging"),
         ({"serves": ServedCluster("etcd", "", "", "")}, "part of a running cluster: etcd"),
-        (OURS | {"marker_id": "b"}, "another cluster that is also called prod"),
-        (OURS | {"marker_node": "cp1"}, "this machine is cp1 of prod"),
+        (OURS | {"marker_id": "b"}, "prod (id b)"),
+        (OURS | {"marker_node": "cp1"}, "cp1 of prod, not cp3"),
         (OURS | {"authority": "ca-9"}, "its CA (sha256 ca-9) differs"),
         (OURS | {"serves": ServedCluster("k3s", "v1.36.3+k3s1", "https://127.0.0.1:6443", "")}, "k3s v1.36.3+k3s1"),
     ],
@@ -625,7 +623,7 @@ def rendered(of: PreflightReport) -> str:
 
 def test_problems_are_printed_last_and_equal_ones_together() -> None:
     text = rendered(report(with_facts("cp1", cpus=1), with_facts("cp2", cpus=1), with_facts("cp3", memory=1)))
-    assert "cp1, cp2: 1 CPU" in text
+    assert "cp1, cp2: only 1 CPU" in text
     assert text.index("warn  cpu") < text.index("FAIL  memory") < text.index("1 failed, 2 with a warning")
     assert "--ignore" in text
 

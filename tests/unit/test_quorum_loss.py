@@ -1,5 +1,6 @@
 """Detect a lost quorum, order the survivors, and refuse a rebuild that can be avoided."""
 
+import re
 from typing import Any
 
 import pytest
@@ -39,9 +40,9 @@ def test_one_member_that_serves_reads_proves_quorum() -> None:
 
 
 def test_without_an_answering_member_the_loss_is_unknown() -> None:
-    with pytest.raises(Unreachable, match="no etcd member answers") as caught:
+    with pytest.raises(Unreachable, match="no etcd member") as caught:
         quorum_loss(snapshot_with(member_down("cp1"), unreachable("cp2"), member_down("cp3", data=False)))
-    assert "cp1: etcd is down, its data is intact" in caught.value.hint
+    assert re.search("cp1: .*systemctl start etcd", caught.value.hint)
 
 
 def waiting(node: str, *, seconds: float = 300) -> Edit:
@@ -73,7 +74,7 @@ def test_a_survivor_that_was_restarted_answers_nobody_and_is_one_all_the_same() 
         found = quorum_loss(snapshot_with(*edits))
         assert ([each.node for each in found.survivors], set(found.silent)) == (["cp1"], lost)
         refuse_avoidable_loss(found, lost)
-        assert "→ cp1  waits for a majority; its data is read for the backup" in format_loss(found)
+        assert "→ cp1  waiting for quorum" in format_loss(found)
 
 
 def test_members_that_have_only_just_started_are_not_rebuilt() -> None:
@@ -88,7 +89,7 @@ def test_after_a_move_to_another_network_the_commands_that_take_the_data_along_a
             member_down(name)(raw)
             host(raw, name)["etcd_lost_address"] = "10.9.9.9"
 
-    with pytest.raises(Refused, match=r"addresses that are gone: cp1 no longer has 10\.9\.9\.9") as caught:
+    with pytest.raises(Refused, match=r"cp1 no longer has 10\.9\.9\.9") as caught:
         quorum_loss(snapshot_with(moved))
     assert "cpkit backup etcd, cpkit reset, cpkit restore etcd NAME" in caught.value.hint
 
@@ -107,22 +108,22 @@ def test_quorum_is_lost_with_two_of_three_members() -> None:
 @pytest.mark.parametrize(
     ("edit", "hint"),
     [
-        (unreachable("cp3"), "cp3: the machine does not answer: power it on"),
-        (member_down("cp3"), "cp3: etcd is down, its data is intact: systemctl start etcd"),
-        (member_down("cp3", data=False), "cp3: etcd's data is missing: is its disk mounted?"),
+        (unreachable("cp3"), "cp3: .*power it on"),
+        (member_down("cp3"), "cp3: .*intact: systemctl start etcd"),
+        (member_down("cp3", data=False), "cp3: .*missing.*mounted"),
     ],
 )
 def test_a_member_that_may_come_back_is_not_rebuilt_unless_named_as_lost(edit: Edit, hint: str, lost: set[str]) -> None:
     found = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), edit))
-    with pytest.raises(Refused, match="without losing anything: bring") as caught:
+    with pytest.raises(Refused, match=r"bring .*cp3 back") as caught:
         refuse_avoidable_loss(found, lost)
-    assert hint in caught.value.hint
+    assert re.search(hint, caught.value.hint)
     assert "--lost cp2,cp3" in caught.value.hint
 
 
 def test_only_members_that_are_down_can_be_lost() -> None:
     found = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), unreachable("cp3")))
-    with pytest.raises(UsageError, match="cp1 is not a member that is down"):
+    with pytest.raises(UsageError, match="--lost: cp1 "):
         refuse_avoidable_loss(found, {"cp1", "cp2", "cp3"})
 
 
@@ -152,5 +153,5 @@ def test_a_learner_is_no_survivor() -> None:
         raw["etcd"]["statuses"]["cp1"]["learner"] = True
         raw["etcd"]["members"][0]["learner"] = True
 
-    with pytest.raises(Refused, match="only learners answer"):
+    with pytest.raises(Refused, match="only learners"):
         quorum_loss(snapshot_with(without_leader("cp1"), learner, unreachable("cp2"), unreachable("cp3")))

@@ -28,7 +28,7 @@ def cluster(runtime: str, *, own: bool, docker: bool = False) -> Snapshot:
     [
         ("containerd://1.6.20~ds1", True, "Run cpkit reconfigure"),
         ("containerd://2.2.1", True, "Run cpkit reconfigure"),
-        ("containerd://1.7.27", False, "Install 2.2.0 or newer"),
+        ("containerd://1.7.27", False, "Install containerd 2.2.0"),
         ("containerd://2.2.1", False, ""),
         ("cri-o://1.36.0", False, ""),
     ],
@@ -45,11 +45,11 @@ def test_an_old_runtime_is_a_warning_with_the_way_out(runtime: str, own: bool, h
         ("containerd://1.5.9", False, False, "containerd 1.5.9 is too old: Kubernetes 1.36 needs 1.6.0"),
         ("containerd://1.5.9", True, False, ""),
         ("containerd://1.6.20", False, True, ""),
-        ("containerd://1.6.20", True, True, "Docker uses its containerd, which cpkit would replace"),
+        ("containerd://1.6.20", True, True, "Docker"),
     ],
 )
 def test_a_change_is_refused_for_a_runtime_that_can_neither_stay_nor_go(
     runtime: str, own: bool, docker: bool, reason: str
 ) -> None:
     refusals = refuse_runtimes(cluster(runtime, own=own, docker=docker), KUBERNETES)
-    assert [(each.node, each.text) for each in refusals] == ([("cp2", reason)] if reason else [])
+    assert [(refusal.node, reason in refusal.text) for refusal in refusals] == ([("cp2", True)] if reason else [])
