@@ -9,6 +9,8 @@ from cpkit.health.remedies import remedies
 from cpkit.snapshot.agent import LAYOUTS
 from cpkit.snapshot.model import KubeNode, Plan, Snapshot
 
+NOT_REGISTERED = "node is not registered with the API server"
+
 
 def kubelet_units(plan: Plan) -> tuple[str, ...]:
     """The units that run Pods on every node with a kubelet."""
@@ -17,40 +19,42 @@ def kubelet_units(plan: Plan) -> tuple[str, ...]:
 
 @node_check("kubelet.units", scope="kubelet")
 def units(seen: NodeSeen) -> Iterator[Verdict]:
-    """The kubelet, the container runtime, kube-proxy and the Pod network run."""
+    """The kubelet, the container runtime, kube-proxy, and the CNI plugin are running."""
     yield from judge_units(seen, kubelet_units(seen.snapshot.plan))
 
 
 @check("kubelet.ready")
 def ready(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every Node is ready and has room for Pods."""
+    """Every node is registered, Ready, and free of resource pressure."""
     nodes = snapshot.kube_nodes
     if nodes is None:
-        yield unknown("no API server listed the Nodes", "See api.ready.")
+        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
     for name in snapshot.kubelets:
         yield _ready(snapshot, name, nodes.get(name))
     for name, node in nodes.items():
         if name not in snapshot.nodes and not node.ready:
-            hint = f"If its machine is gone for good: kubectl delete node {name}"
-            yield warn(f"not ready, and not in the inventory: {node.reason}", hint, node=name)
+            hint = f"If the host is permanently lost: kubectl delete node {name}"
+            yield warn(f"node is NotReady and not in the inventory: {node.reason}", hint, node=name)
 
 
 def _ready(snapshot: Snapshot, name: str, node: KubeNode | None) -> Verdict:
     logs = f"On {name}: journalctl -u kubelet"
     if node is None:
-        return fail("it is no Node", f"{remedies(snapshot).register} {logs}", node=name)
+        return fail(NOT_REGISTERED, f"{remedies(snapshot).register} {logs}", node=name)
     if not node.ready and "cni " in node.reason and snapshot.plan.pod_network == "none":
-        return warn("it has no Pod network yet", "Install one: cluster_pod_network is none.", node=name)
+        return warn("no CNI plugin is installed yet", "Install one: cluster_pod_network is set to none.", node=name)
     if not node.ready:
-        return fail(f"not ready: {node.reason}", f"See: kubectl describe node {name}. {logs}", node=name)
+        return fail(f"node is NotReady: {node.reason}", f"See: kubectl describe node {name}. {logs}", node=name)
     if why := misregistered(snapshot, name):
         return fail(why, "Run cpkit reconfigure. It restarts the Pods that have unreachable addresses.", node=name)
     if node.pressure:
-        return warn(join(node.pressure), f"See: kubectl describe node {name}", node=name)
+        return warn(f"node reports {join(node.pressure)}", f"See: kubectl describe node {name}", node=name)
     if name in snapshot.plan.control_plane and not node.labelled:
-        return warn("not labelled as one of the control plane, where DNS runs", remedies(snapshot).label, node=name)
-    return ok("ready", node=name)
+        return warn(
+            "node lacks the control-plane label, which CoreDNS needs to run on it", remedies(snapshot).label, node=name
+        )
+    return ok("node is Ready", node=name)
 
 
 def misregistered(snapshot: Snapshot, name: str) -> str:
@@ -59,45 +63,47 @@ def misregistered(snapshot: Snapshot, name: str) -> str:
     if nodes is None or host is None or "kubelet" not in host.units or not host.units["kubelet"].running:
         return ""
     if name not in nodes:
-        return "it is no Node"
+        return NOT_REGISTERED
     node = nodes[name]
     if snapshot.plan.pod_network != "flannel":
         return ""
     if node.pod_range != host.pod_range:
-        return f"its Pods get addresses of {host.pod_range or 'no range'}, but the Node has {node.pod_range or 'none'}"
-    return "" if node.announced else "the other nodes do not know where its Pods are"
+        return f"Pod CIDR is {host.pod_range or 'unset'} on the host but {node.pod_range or 'unset'} in the Node object"
+    return "" if node.announced else "flannel has not announced this node, so other nodes cannot reach its Pods"
 
 
 @check("kubelet.version")
 def versions(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every kubelet has the version that the inventory asks for."""
+    """Every kubelet runs the version that the inventory specifies."""
     wanted, nodes = snapshot.plan.kubernetes, snapshot.kube_nodes
     if nodes is None:
-        yield unknown("no API server listed the Nodes", "See api.ready.")
+        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
     odd = {name: node.version for name, node in nodes.items() if node.version != wanted}
     for name, version in odd.items():
-        yield warn(f"kubelet {version}; the inventory asks for {wanted}", "Finish the upgrade.", node=name)
+        yield warn(f"running kubelet {version}; the inventory specifies {wanted}", "Finish the upgrade.", node=name)
     if not odd:
         yield ok(f"Kubernetes {wanted}")
 
 
 @check("kubelet.schedulable")
 def schedulable(snapshot: Snapshot) -> Iterator[Verdict]:
-    """Every Node takes new Pods."""
+    """No node is cordoned."""
     nodes = snapshot.kube_nodes
     if nodes is None:
-        yield unknown("no API server listed the Nodes", "See api.ready.")
+        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
     cordoned = {name: node for name, node in nodes.items() if node.cordoned}
     for name, node in cordoned.items():
         if node.drained:
-            hint = "If no run is under way, one was interrupted. Run the same command again: it uncordons the Node."
-            yield warn("cpkit has cordoned it for a change", hint, node=name)
+            hint = "If no run is in progress, one was interrupted. Run the same command again to uncordon the node."
+            yield warn("cpkit cordoned the node for a change", hint, node=name)
         else:
-            yield warn("cordoned: it gets no new Pods", f"After its maintenance: kubectl uncordon {name}", node=name)
+            yield warn(
+                "node is cordoned and gets no new Pods", f"After maintenance: kubectl uncordon {name}", node=name
+            )
     if not cordoned:
-        yield ok("no Node is cordoned")
+        yield ok("no node is cordoned")
 
 
 def unready_nodes(snapshot: Snapshot, names: Collection[str]) -> list[Finding]:

@@ -16,7 +16,7 @@ ALLOW = {
     "ufw": "`ufw route allow from {pods} && ufw route allow to {pods}`",
     "firewalld": "`firewall-cmd --permanent --zone=trusted --add-source={pods} && firewall-cmd --reload`",
     "docker": "`iptables --policy FORWARD ACCEPT`",
-    "": "let packets from and to {pods} through there",
+    "": "allow traffic from and to {pods} in that chain",
 }
 
 
@@ -24,7 +24,7 @@ def dropped_pods(pods: str, dropped: Iterable[DroppedForwards]) -> Iterator[tupl
     """What drops the packets of Pods, and what to do. Rules of flannel cannot outvote a drop in another table."""
     for each in dropped:
         if not any(_concerns(IPv4Network(pods), name) for name in each.passed):
-            text = f"chain {each.chain} drops the packets of Pods ({each.rule})"
+            text = f"firewall chain {each.chain} drops Pod traffic ({each.rule})"
             yield text, f"On the node: {ALLOW[each.tool].format(pods=pods)}."
 
 
@@ -38,34 +38,34 @@ def _concerns(pods: IPv4Network, name: str) -> bool:
 
 @node_check("node.forwarding", scope="kubelet")
 def forwarding(seen: NodeSeen) -> Iterator[Verdict]:
-    """The kernel forwards packets to and from Pods, and its filter drops none of them."""
+    """IP forwarding is enabled, and the host firewall does not drop Pod traffic."""
     if seen.host.forwarding is None:
-        yield unknown(f"not known: {seen.host.missing.get('forwarding', 'not read')}", "Ask again.")
+        yield unknown(f"cannot check IP forwarding: {seen.host.missing.get('forwarding', 'not read')}", "Try again.")
     elif seen.host.forwarding:
         plan = seen.snapshot.plan
         dropped = [*dropped_pods(plan.pods, seen.host.dropped_forwards)] if plan.pod_network == "flannel" else []
         yield from (fail(*problem) for problem in dropped)
         if not dropped:
-            yield ok("the kernel forwards the packets of Pods")
+            yield ok("Pod traffic is forwarded")
     else:
         hint = (
-            f"{remedies(seen.snapshot).forwarding} Something has reset it, on the node: "
+            f"{remedies(seen.snapshot).forwarding} To find what turned it off, run on the node: "
             "grep -rs forward /etc/sysctl.conf /etc/sysctl.d /etc/ufw/sysctl.conf"
         )
-        yield fail("net.ipv4.ip_forward is 0, so its Pods reach no other node, and DNS may not answer", hint)
+        yield fail("net.ipv4.ip_forward is 0, so Pods on this node cannot reach other nodes and DNS may fail", hint)
 
 
 @node_check("node.routes", scope="kubelet", own=True)
 def routes(seen: NodeSeen) -> Iterator[Verdict]:
-    """Nothing has deleted the rules and routes that lead to Services and to Pods of other nodes."""
+    """The nftables rules and routes for Services and for Pods on other nodes are in place."""
     if why := seen.host.missing.get("overruled"):
-        yield unknown(f"not known: {why}", "Ask again.")
+        yield unknown(f"cannot check the Pod and Service routes: {why}", "Try again.")
     elif lost := seen.host.overruled:
-        text = f"something has deleted what {join(lost)} had written, as `nft flush ruleset` does"
-        hint = f"On {seen.node.name}: systemctl restart {' '.join(lost)}. What does so by itself: cpkit reconfigure"
-        yield fail(f"{text}: Services or Pods are not reached from here", hint)
+        text = f"rules or routes written by {join(lost)} were deleted, for example by `nft flush ruleset`"
+        hint = f"On {seen.node.name}: systemctl restart {' '.join(lost)}. To automate this: cpkit reconfigure"
+        yield fail(f"{text}: Services or Pods are unreachable from this node", hint)
     else:
-        yield ok("lead to Services and to Pods of other nodes")
+        yield ok("rules and routes for Services and Pods are in place")
 
 
 @check("node.policies", own=True)
@@ -73,20 +73,22 @@ def policies(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every node's NetworkPolicy controller is running and up to date and has rejected no policy, if it is enabled."""
     wanted, hosts = snapshot.plan.network_policy, {name: node.host for name, node in snapshot.kubelets.items()}
     if hosts and not any(hosts.values()):
-        yield unknown("no Node has answered", NODE_HINT)
+        yield unknown("no node responded", NODE_HINT)
         return
     read = {name: host for name, host in hosts.items() if host and host.units}
     found = [each for name, host in read.items() for each in _policies(name, host, wanted=wanted)]
-    yield from found or [ok("enforced" if wanted else "cpkit is not asked to enforce them")]
+    yield from found or [
+        ok("NetworkPolicies are enforced" if wanted else "cpkit's NetworkPolicy controller is disabled")
+    ]
 
 
 def _policies(name: str, host: Host, *, wanted: bool) -> Iterator[Verdict]:
     unit, logs = host.units.get(POLICY_UNIT), f"On {name}: journalctl -u {POLICY_UNIT}"
     if bool(unit) != wanted:
-        text = "does not enforce NetworkPolicies yet" if wanted else "still enforces NetworkPolicies"
+        text = "NetworkPolicies are not enforced yet" if wanted else "NetworkPolicies are still enforced"
         yield warn(text, "Run cpkit reconfigure.", node=name)
     elif unit and host.policy_rules is False:
-        yield warn("NetworkPolicies are not enforced: it has no rules for them", logs, node=name)
+        yield warn("NetworkPolicies are not enforced: the node has no rules for them", logs, node=name)
     elif unit and (why := _policy_trouble(host) if unit.running else f"{POLICY_UNIT} is not running"):
         yield warn(f"NetworkPolicy rules are not being updated: {why}", logs, node=name)
     if unit and (status := host.policy_status) and status.rejected:
@@ -132,42 +134,42 @@ def _pod_guard(name: str, host: Host) -> Iterator[Verdict]:
 
 @node_check("node.connections", scope="kubelet")
 def connections(seen: NodeSeen) -> Iterator[Verdict]:
-    """The kernel has room for more connections: with a full table, it drops new ones at random."""
+    """The conntrack table has room. When it is full, the kernel drops new connections at random."""
     count, most = seen.host.connections
     full = count / most if most else 0.0
-    text = f"{count:,} of {most:,} connections that the kernel can follow" if most else "the kernel follows none"
+    text = f"conntrack table has {count:,} of {most:,} entries in use" if most else "conntrack is not in use"
     hint = (
-        "Raise net.netfilter.nf_conntrack_max. kube-proxy sets it when it starts, by conntrack.maxPerCore of its "
+        "Raise net.netfilter.nf_conntrack_max. kube-proxy sets it at startup from conntrack.maxPerCore in its "
         "configuration."
     )
     if full > FULL_WARN:
-        yield fail(f"{text}; new ones are dropped", hint) if full > FULL_FAIL else warn(text, hint)
+        yield fail(f"{text}; new connections are dropped", hint) if full > FULL_FAIL else warn(text, hint)
     else:
         yield ok(text)
 
 
 @node_check("dns.upstream", scope="kubelet")
 def upstream(seen: NodeSeen) -> Iterator[Verdict]:
-    """The file that Pods get their DNS servers from names one that they reach."""
+    """The kubelet's `resolvConf` file lists a DNS server that Pods can reach."""
     if why := seen.host.pods_lack_dns:
         hint = (
-            "Have it name the real servers. Then, if the cluster's DNS runs there: "
+            "List the upstream DNS servers in that file. Then, if CoreDNS runs on this node: "
             "kubectl --namespace kube-system rollout restart deployment coredns"
         )
-        yield warn(f"Pods reach no DNS server for names outside the cluster: {why}", hint)
+        yield warn(f"Pods cannot resolve names outside the cluster: {why}", hint)
     else:
-        yield ok("Pods can use the machine's DNS servers")
+        yield ok("Pods can use the host's DNS servers")
 
 
 @node_check("dns.answers", scope="kubelet")
 def dns(seen: NodeSeen) -> Iterator[Verdict]:
-    """The cluster's DNS answers on every node."""
+    """A DNS query to CoreDNS succeeds from every node."""
     if seen.host.dns is None:
-        yield unknown(f"not known: {seen.host.missing.get('dns', 'not asked')}", DNS_HINT)
+        yield unknown(f"cannot check cluster DNS: {seen.host.missing.get('dns', 'no query was sent')}", DNS_HINT)
     elif seen.host.dns:
         verdict = warn if seen.snapshot.plan.pod_network == "none" else fail
-        between = " If they run, does a firewall between the nodes let UDP port 8472 pass?"
+        between = "\n  If CoreDNS is running, check that UDP port 8472 is open between the nodes."
         hint = DNS_HINT + (between if seen.snapshot.plan.pod_network == "flannel" else "")
-        yield verdict(f"does not answer: {seen.host.dns}", hint)
+        yield verdict(f"DNS query to CoreDNS failed: {seen.host.dns}", hint)
     else:
-        yield ok("answers")
+        yield ok("DNS query to CoreDNS succeeded")

@@ -48,6 +48,14 @@ def test_the_footer_counts_the_findings_by_level() -> None:
     ]
 
 
+def test_the_headline_blames_dns_and_not_the_node_when_dns_is_down() -> None:
+    snapshot = snapshot_with(lambda raw: raw["nodes"]["cp1"]["host"].update(dns="timed out"))
+    console = Terminal(width=120, force_terminal=False)
+    with console.capture() as capture:
+        console.print(health_page(snapshot, judge(snapshot)))
+    assert re.search(r"cp1: .*DNS.*timed out", capture.get().splitlines()[2])
+
+
 def test_passed_checks_are_listed_only_on_request() -> None:
     assert "certs.chain" not in rendered("healthy", 120)
     assert "certs.chain" in rendered("healthy", 120, everything=True)

@@ -71,7 +71,7 @@ CASES: list[tuple[str, str, str, Edit]] = [
     ("node.manifests", "cp1", "etcd.bak", fact("duplicate_manifests", {"/etc/kubernetes/manifests/etcd.bak": "etcd"})),
     ("node.forwarding", "cp1", "ip_forward is 0", fact("forwarding", False)),
     ("node.disk", "cp1", "(1%)", fact("disk", {"path": "/", "size": 100, "free": 1})),
-    ("kubelet.ready", "cp1", "it is no Node", fact("kube_nodes", {})),
+    ("kubelet.ready", "cp1", "not registered", fact("kube_nodes", {})),
     ("etcd.members", "cp1", "not responding: timed out", status(error="timed out")),
     ("etcd.members", "cp1", "data is missing", lambda raw: (status(error="-")(raw), fact("etcd_data", False)(raw))),
     ("etcd.members", "cp1", "a learner", status(learner=True)),
