@@ -91,14 +91,14 @@ def node(tmp_path_factory):
         with (node.inventory / "group_vars/all.yml").open("a") as variables:
             variables.write("cluster_timeout_scale: 10\n")
             variables.write(f"ansible_ssh_common_args: -o UserKnownHostsFile={booted.known_hosts}\n")
+        words = ("bootstrap", "-i", str(node.inventory), "--yes", "--kubeconfig", str(node.kubeconfig))
+        done = run_cpkit(*words, timeout=TIMEOUT)
+        assert done.returncode == Exit.OK, done.stdout + done.stderr
         yield node
 
 
 def test_the_first_bootstrap_succeeds_on_a_slow_host_with_cgroup_v2(node):
     assert node.ssh("stat --file-system --format=%T /sys/fs/cgroup") == "cgroup2fs"
-    words = ("bootstrap", "-i", str(node.inventory), "--yes", "--kubeconfig", str(node.kubeconfig))
-    done = run_cpkit(*words, timeout=TIMEOUT)
-    assert done.returncode == Exit.OK, done.stdout + done.stderr
     config = json.loads(node.kubectl("get", "--raw=/api/v1/nodes/vm1/proxy/configz").stdout)
     assert config["kubeletconfig"]["cgroupDriver"] == "systemd"
 

@@ -17,7 +17,8 @@ from cpkit.paths import cache_dir
 SUITE = "trixie"
 PACKAGES = (
     *("linux-image-amd64", "systemd-sysv", "udev", "dbus", "libpam-systemd", "apparmor", "kmod", "procps"),
-    *("openssh-server", "sudo", "python3", "ca-certificates", "iproute2", "nftables", "curl"),
+    *("openssh-server", "sudo", "python3", "ca-certificates", "iproute2", "curl"),
+    *("nftables", "iptables"),  # cpkit would install these, but the guest reaches no mirror
 )
 # The address comes from the kernel command line, so that one image serves every network. Kubernetes needs a default
 # route; this one has no gateway, and the guest is its own name server, so no packet leaves the link.
