@@ -16,7 +16,7 @@ from cpkit.errors import Exit
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import Finding
 from cpkit.health.preflight import CHECKS
-from cpkit.health.quorum import leader, membership
+from cpkit.health.quorum import leader, membership, plural
 from cpkit.operations.reconfigure import DriftPlan, format_diffs, format_drift
 from cpkit.operations.upgrade.plan import ComponentChange, UpgradePlan, format_upgrade_plan
 from cpkit.output.health import findings_table
@@ -146,7 +146,8 @@ def _not_checked(report: PreflightReport) -> list[str]:
 
 
 def _preflight_summary(report: PreflightReport) -> Text:
-    counts = ((report.failed, "failed"), (report.unknown, "unknown"), (report.warned, "with a warning"))
+    warnings = plural("warning", len(report.warned))
+    counts = ((report.failed, "failed"), (report.unknown, "unknown"), (report.warned, warnings))
     found = ", ".join(f"{len(findings)} {word}" for findings, word in counts if findings)
     if report.exit_code is Exit.OK:
         return Text(f"{found}. Ready to bootstrap." if found else "Ready to bootstrap.", "bold green")

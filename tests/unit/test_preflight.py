@@ -624,7 +624,7 @@ def rendered(of: PreflightReport) -> str:
 def test_problems_are_printed_last_and_equal_ones_together() -> None:
     text = rendered(report(with_facts("cp1", cpus=1), with_facts("cp2", cpus=1), with_facts("cp3", memory=1)))
     assert "cp1, cp2: only 1 CPU" in text
-    assert text.index("warn  cpu") < text.index("FAIL  memory") < text.index("1 failed, 2 with a warning")
+    assert text.index("warn  cpu") < text.index("FAIL  memory") < text.index("1 failed, 2 warnings")
     assert "--ignore" in text
 
 
