@@ -161,7 +161,10 @@ def test_a_task_says_which_kind_of_refusal_its_failure_is(run: Runner, refusal: 
 def test_an_unreachable_host_is_unknown_not_failed(run: Runner) -> None:
     play = run.play("- {hosts: nodes, tasks: [{name: Ping, ansible.builtin.ping: }]}", hosts="a b")
     with play.inventory.open("a") as inventory:
-        inventory.write("[nodes]\nb ansible_connection=ssh ansible_host=127.0.0.1 ansible_port=1\n")
+        # With pipelining, Ansible reports a broken pipe instead of ssh's reason if ssh takes over 1 ms to exit.
+        inventory.write(
+            "[nodes]\nb ansible_connection=ssh ansible_host=127.0.0.1 ansible_port=1 ansible_pipelining=false\n"
+        )
     ran = run(play)
     assert ran.outcome.code == 4
     assert ran.states("Ping") == {"a": "ok", "b": "unreachable"}
@@ -399,7 +402,10 @@ def test_an_unreachable_node_stops_the_others_when_errors_are_fatal(run: Runner)
         hosts="a b",
     )
     with play.inventory.open("a") as inventory:
-        inventory.write("[nodes]\nb ansible_connection=ssh ansible_host=127.0.0.1 ansible_port=1\n")
+        # With pipelining, Ansible reports a broken pipe instead of ssh's reason if ssh takes over 1 ms to exit.
+        inventory.write(
+            "[nodes]\nb ansible_connection=ssh ansible_host=127.0.0.1 ansible_port=1 ansible_pipelining=false\n"
+        )
     ran = run(play)
     assert ran.states("Continue") == {}
     assert ansible.failure(ran.outcome).code == Exit.UNKNOWN
