@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 
 from cpkit.binaries.fetch import by_name, cluster_targets, fetch, runtime_targets
 from cpkit.errors import CpkitError
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.lab.containers import path_on_node
 from cpkit.ssh import connect, fan_out
 

@@ -1,7 +1,7 @@
 """What kubeadm's manual has its users do by hand, on one node after the other and without a pause."""
 
 from cpkit.binaries.fetch import ensure
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl
 from cpkit.lab.containers import path_on_node
 from cpkit.operations.lab.kubeadm import run_as_root

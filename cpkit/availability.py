@@ -10,7 +10,7 @@ from http import HTTPStatus
 from statistics import median
 
 from cpkit.health.quorum import plural
-from cpkit.inventory.spec import Endpoint
+from cpkit.inventory.cluster import Endpoint
 
 INTERVAL = 0.25  # seconds between two requests to the endpoint; each on a new connection costs it 2 ms
 NODE_INTERVAL = 1.0  # the same for each node

@@ -32,7 +32,7 @@ from cpkit.paths import ansible_root
 if TYPE_CHECKING:
     from paramiko import SFTPClient
 
-    from cpkit.inventory.spec import ExternalMember, Node, SshTarget
+    from cpkit.inventory.cluster import ExternalMember, Node, SshTarget
 
 T = TypeVar("T")
 N = TypeVar("N", bound="Node | ExternalMember")

@@ -31,7 +31,8 @@ from cpkit.backup.archive import (
 from cpkit.backup.schema1 import format_streams, manifest_from_json, streams
 from cpkit.backup.signature import public_half, sign, signer_of
 from cpkit.errors import UsageError
-from cpkit.inventory.spec import Node, SshTarget, store_location
+from cpkit.inventory.cluster import Node, SshTarget
+from cpkit.inventory.spec import store_location
 from cpkit.ssh import connect
 
 if TYPE_CHECKING:

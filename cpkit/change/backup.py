@@ -48,8 +48,8 @@ from cpkit.change.stopped import choose_stopped, open_copy, stopped_members
 from cpkit.cluster_lock import refuse_other_cluster
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdError, MemberClient
+from cpkit.inventory.cluster import Cluster, ExternalMember, Node
 from cpkit.inventory.edit import write_signer
-from cpkit.inventory.spec import Cluster, ExternalMember, Node
 from cpkit.kube import read_from_any
 from cpkit.pki.authorities import BACKUP_KEY
 from cpkit.run import Listener, Meter, Step, explain_interrupt, open_run, step_reporter, user_and_host

@@ -9,7 +9,8 @@ from cpkit.binaries.cache import Target as Fetchable
 from cpkit.binaries.fetch import Extras, Registries, by_name, fetch, node_targets
 from cpkit.change.components import Target
 from cpkit.change.refusals import Refusal
-from cpkit.inventory.spec import Cluster, ClusterSpec, Node
+from cpkit.inventory.cluster import Cluster, Node
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.run import Listener
 from cpkit.ssh import connect, fan_out
 

@@ -12,7 +12,7 @@ from cpkit.change.rolling import Halt
 from cpkit.change.workloads import ClosedBudget, Workload, budgets_on, read_closed_budgets, read_pods, read_workloads
 from cpkit.errors import CpkitError, Interrupted, Refused
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl
 from cpkit.run import Listener
 from cpkit.snapshot.model import DRAINED

@@ -11,7 +11,7 @@ from cpkit.change.passes import raft_term
 from cpkit.change.plays import Plays
 from cpkit.errors import CpkitError
 from cpkit.history import read_run
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.report import PAGE, write_report
 from cpkit.run import RESUME, Listener, explain_interrupt, open_run
 from cpkit.snapshot.collect import collect

@@ -8,7 +8,7 @@ from typing import Any
 from cpkit.change.rolling import GATE_TIMEOUT, Pass
 from cpkit.errors import CpkitError
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.pki.authorities import ETCD_CA, ca_file_of
 from cpkit.pki.certificates import OTHER_CA, Profile, difference
 from cpkit.pki.kubeadm import KUBEADM_LEAVES, renews_itself

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdUnavailable
 from cpkit.health.quorum import leader
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.etcd import PKI, open_member
 from cpkit.snapshot.model import Snapshot

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from cpkit import ansible
 from cpkit.change.rolling import Turn
 from cpkit.errors import CpkitError, Exit, Locked, Refused, Unreachable
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.run import Listener, Run, Step, step_reporter
 from cpkit.ssh import connect, fan_out
 

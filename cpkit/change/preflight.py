@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from cpkit.errors import Exit, Refused, Unreachable, require_known
 from cpkit.health.checks import Finding, exit_code
 from cpkit.health.preflight import FREE, IGNORABLE, judge_preflight
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.run import Listener
 from cpkit.snapshot.preflight import collect_preflight
 

@@ -9,7 +9,7 @@ from cpkit.change.workloads import ClosedBudget, Pod, budgets_on, read_closed_bu
 from cpkit.errors import Refused, Unreachable
 from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, other_provider
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot.model import Host, Runtime, Snapshot
 from cpkit.versions import Version
 

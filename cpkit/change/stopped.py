@@ -10,7 +10,7 @@ from cpkit.binaries.fetch import fetch
 from cpkit.errors import CpkitError, Refused
 from cpkit.etcd.client import MemberClient
 from cpkit.health.quorum import is_starting
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot import etcd
 from cpkit.snapshot.collect import read_node_restore_facts
 from cpkit.snapshot.model import Snapshot, Unit

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
     from cpkit.backup.keys import DecryptWith, EncryptWith
     from cpkit.backup.store import Catalogue, Store, Trust
     from cpkit.change.backup import BackupResult
-    from cpkit.inventory.spec import Cluster, ClusterSpec
+    from cpkit.inventory.cluster import Cluster
+    from cpkit.inventory.spec import ClusterSpec
     from cpkit.operations.backup import PrunePlan
     from cpkit.operations.restore.restore import RestoreResult
     from cpkit.run import Listener

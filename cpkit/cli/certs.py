@@ -32,7 +32,7 @@ from cpkit.errors import Exit, UsageError, require_known
 
 if TYPE_CHECKING:
     from cpkit.change.leaves import RotateCertsOptions
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
     from cpkit.operations.external_ca import ExternalCaResult
     from cpkit.operations.rotate_ca import RotateCaOptions, RotateCaResult
     from cpkit.operations.rotate_certs import RotateCertsResult

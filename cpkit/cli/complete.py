@@ -10,7 +10,7 @@ import typer
 from cpkit.errors import CpkitError
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
 
 
 def inventories() -> list[str]:

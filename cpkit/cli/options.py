@@ -13,7 +13,7 @@ from cpkit.cli import complete
 from cpkit.errors import Interrupted, Refused, UsageError, visible
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
     from cpkit.output.progress import JsonView, TextView
     from cpkit.run import Confirm
 

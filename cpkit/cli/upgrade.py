@@ -29,7 +29,7 @@ from cpkit.cli.options import (
 from cpkit.errors import Exit
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
     from cpkit.operations.upgrade.plan import UpgradeOptions
     from cpkit.operations.upgrade.upgrade import UpgradeResult
 

@@ -4,7 +4,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cpkit.inventory.spec import ConnectionSpec, Role
+from cpkit.inventory.cluster import Role
+from cpkit.inventory.spec import ConnectionSpec
 
 _CONCERNED: dict[str, tuple[Role, ...]] = {
     "cluster_": ("control_plane", "load_balancer", "worker"),

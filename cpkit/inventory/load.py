@@ -20,6 +20,7 @@ from pydantic import ValidationError
 
 from cpkit.earlier import knows_variable
 from cpkit.errors import UsageError, visible
+from cpkit.inventory.cluster import Cluster, Endpoint, Node, Role, SshTarget
 from cpkit.inventory.connection import FORCED, override_settings, ssh_options
 from cpkit.inventory.hosts import Host, Place, Problem, concerned_roles, locate, origin
 from cpkit.inventory.precedence import overridden, settle
@@ -27,14 +28,9 @@ from cpkit.inventory.secrets import LOGINS, UNSAFE_HINT, altered_secrets, is_sec
 from cpkit.inventory.spec import (
     HOSTS_FILE,
     PASSWORDS,
-    Cluster,
     ClusterSpec,
     ConnectionSpec,
-    Endpoint,
     HostGroup,
-    Node,
-    Role,
-    SshTarget,
     is_address,
     node_name,
     parse_endpoint,

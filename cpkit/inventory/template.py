@@ -14,10 +14,10 @@ from ruamel.yaml import YAML
 from ruamel.yaml.representer import SafeRepresenter
 
 from cpkit.errors import UsageError
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_draft, require_odd_control_plane
 from cpkit.inventory.spec import (
     OF_NEW_CLUSTERS,
-    Cluster,
     ClusterSpec,
     ConnectionSpec,
     hosts_schema,

@@ -21,8 +21,8 @@ from cpkit.change.stage import (
 from cpkit.errors import CpkitError, require_known
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.preflight import IGNORABLE
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import require_odd_control_plane
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import monitor_api
 from cpkit.run import Confirm, Listener
 from cpkit.snapshot.collect import collect

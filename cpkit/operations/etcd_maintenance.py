@@ -24,7 +24,7 @@ from cpkit.health.maintenance import (
     why_not_back,
 )
 from cpkit.health.quorum import join, leader, membership
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.run import Confirm, Listener, Run, Step, open_run, step_reporter
 from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import scaled

@@ -28,7 +28,7 @@ from cpkit.change.plays import Plays
 from cpkit.change.rolling import Pass, Turn, pending_nodes, stop_after_node
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, visible
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
 from cpkit.pki.authorities import CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA
 from cpkit.pki.csr import REQUESTS, SignedLeaf, find_faults, fingerprint, request_fault, request_path

@@ -7,7 +7,7 @@ from cpkit.errors import Exit, require_known
 from cpkit.health.checks import CHECKS, Finding, exit_code, group_findings, wait_until_healthy
 from cpkit.health.gate import gate_after, gate_before
 from cpkit.health.kubelets import unready_nodes
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 

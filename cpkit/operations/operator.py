@@ -14,7 +14,7 @@ from cpkit.change.plays import Plays
 from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, Refused
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import Cluster, Node, Role
+from cpkit.inventory.cluster import Cluster, Node, Role
 from cpkit.inventory.template import literal, scalar
 from cpkit.kube import kubectl
 from cpkit.run import Confirm, Listener

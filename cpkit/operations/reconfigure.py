@@ -32,7 +32,7 @@ from cpkit.change.stage import bootstrap_stage
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable, require_known
 from cpkit.health.control_plane import issuer_problems
 from cpkit.health.kubelets import misregistered
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl, monitor_api
 from cpkit.pki.leaves import MISFITS, leaf_path
 from cpkit.run import Confirm, Listener

@@ -11,7 +11,7 @@ from cpkit.change.frame import open_change
 from cpkit.cluster_lock import release_own_locks, require_unlocked
 from cpkit.errors import Refused, Unreachable, UsageError, require_known
 from cpkit.health.quorum import join
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.run import Confirm, Listener
 from cpkit.snapshot.collect import collect_until
 from cpkit.snapshot.model import Snapshot

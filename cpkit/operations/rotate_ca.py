@@ -25,7 +25,7 @@ from cpkit.errors import CpkitError, Refused, Unreachable
 from cpkit.health.certificates import judge_handshakes
 from cpkit.health.checks import raise_blocking, wait_until_healthy
 from cpkit.history import unfinished_target
-from cpkit.inventory.spec import Cluster, Endpoint, Node
+from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import Api, admin_api, check_kubeconfig_path, kubectl, with_authority, write_kubeconfig
 from cpkit.pki.authorities import (
     PUBLIC_CERTIFICATES,

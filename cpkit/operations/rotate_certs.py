@@ -30,7 +30,7 @@ from cpkit.health.checks import OF_OTHERS, Finding, judge, raise_blocking, wait_
 from cpkit.health.gate import gate_before
 from cpkit.health.quorum import join
 from cpkit.history import unfinished_target
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
 from cpkit.pki.authorities import AUTHORITIES, ETCD_CA
 from cpkit.pki.kubeadm import CONTROLLER_FILES

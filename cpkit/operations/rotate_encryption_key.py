@@ -20,7 +20,7 @@ from cpkit.change.rolling import Pass, stop_after_node
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.etcd.client import Row, range_end, resource_prefix
 from cpkit.history import unfinished_target
-from cpkit.inventory.spec import Cluster, Endpoint, Node
+from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import CONNECTIONS, Api, ApiError, admin_api, monitor_api
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.pki.encryption_config import (

@@ -15,8 +15,8 @@ from cpkit.change.components import running_versions, upgrade_begun
 from cpkit.change.leaves import due_leaves
 from cpkit.errors import CpkitError, Exit, UsageError
 from cpkit.health.checks import Finding, judge
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.operator import BACKUPS, CONTROL_PLANES, GROUP, SCHEDULES
 from cpkit.operator.api import VERSION, Objects
 from cpkit.operator.commands import Commands

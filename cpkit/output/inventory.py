@@ -9,10 +9,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.hosts import Place
 from cpkit.inventory.load import Inventory
 from cpkit.inventory.secrets import shown
-from cpkit.inventory.spec import Node
 from cpkit.inventory.template import scalar
 from cpkit.output.health import compact_table
 from cpkit.ssh import route

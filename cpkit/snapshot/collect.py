@@ -21,7 +21,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberStatus
-from cpkit.inventory.spec import Cluster, Endpoint, ExternalMember, Node
+from cpkit.inventory.cluster import Cluster, Endpoint, ExternalMember, Node
 from cpkit.pki.authorities import CA_KEYS, CLUSTER_CA, ENCRYPTION
 from cpkit.pki.certificates import is_issued_by, profile_of, sans_of
 from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials, member_client, open_member

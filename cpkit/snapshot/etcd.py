@@ -9,7 +9,8 @@ from time import monotonic
 from cpkit.errors import CpkitError, Unreachable
 from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
-from cpkit.inventory.spec import ExternalMember, Node, parse_endpoint
+from cpkit.inventory.cluster import ExternalMember, Node
+from cpkit.inventory.spec import parse_endpoint
 from cpkit.snapshot.agent import ETCD_SETTINGS, etcd_files
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.pki.authorities import Authorities
 from cpkit.pki.ca_rotation import CaSuccession, Generation, Name
 from cpkit.pki.certificates import (

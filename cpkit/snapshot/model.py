@@ -6,7 +6,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 
 from cpkit.etcd.client import MemberRow, MemberStatus
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.pki.certificates import Profile
 from cpkit.snapshot import agent
 

@@ -9,7 +9,7 @@ from time import time
 from typing import Any
 
 from cpkit.errors import CpkitError, Unreachable
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.snapshot.collect import PythonMissing, issuers_to_ask, patience, run_program
 from cpkit.snapshot.model import (
     API_SERVER,

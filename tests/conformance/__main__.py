@@ -22,8 +22,8 @@ import typer
 from cpkit.binaries.cache import CONFORMANCE, ETCD, KUBERNETES, Cache, Entry, Target, host_arch, link
 from cpkit.binaries.fetch import fetch
 from cpkit.errors import CpkitError
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import default_kubeconfig_path
 from cpkit.lab.engine import Engine, engine_errors, find_engine
 from cpkit.lab.image import build_debian

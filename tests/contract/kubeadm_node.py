@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cpkit.binaries.cache import KUBERNETES, Cache, Target, host_arch
-from cpkit.inventory.spec import Node, SshTarget
+from cpkit.inventory.cluster import Node, SshTarget
 from cpkit.snapshot import drift, manifests
 from cpkit.ssh import Completed
 from cpkit.versions import version_table

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cpkit.inventory.spec import Node, SshTarget
+from cpkit.inventory.cluster import Node, SshTarget
 from tests.contract.processes import descendants, free_port, wait_until_listening
 
 SSHD = Path("/usr/sbin/sshd")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.availability import INTERVAL, NODE_INTERVAL, TIMEOUT, WATCHED, Availability, Monitor
-from cpkit.inventory.spec import Endpoint
+from cpkit.inventory.cluster import Endpoint
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key
 from tests.contract.processes import free_port
 

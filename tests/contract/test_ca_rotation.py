@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cpkit.inventory.spec import Endpoint
+from cpkit.inventory.cluster import Endpoint
 from cpkit.kube import Api, tls_context
 from cpkit.operations.rotate_ca import EXTENSIONS, split_certificates, withdraw_cas
 from cpkit.pki.authorities import PKI, Authorities, new_authorities

@@ -20,8 +20,8 @@ from cpkit.change.refusals import plan_drain
 from cpkit.change.rolling import Halt
 from cpkit.change.workloads import ClosedBudget, read_closed_budgets
 from cpkit.errors import CpkitError, Interrupted, Refused
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.upgrade.api_facts import ApiFacts, advise, read_broken_conversions
 from cpkit.output.progress import TextView
 from cpkit.versions import Version

@@ -14,7 +14,7 @@ from cpkit.inventory.spec import ClusterSpec
 from tests.unit.cases import cases
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
 
 HOSTS = """\
 all:

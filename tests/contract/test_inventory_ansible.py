@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory, role_variables
-from cpkit.inventory.spec import Cluster
 from cpkit.paths import ansible_root
 
 ROOT = ansible_root()

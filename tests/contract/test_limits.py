@@ -12,7 +12,7 @@ import pytest
 from cpkit import kube
 from cpkit.availability import Follower
 from cpkit.errors import CpkitError, Unreachable
-from cpkit.inventory.spec import Endpoint
+from cpkit.inventory.cluster import Endpoint
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key
 from cpkit.snapshot.collect import MOST_CERTIFICATES, parse_certificates
 from cpkit.snapshot.model import Pem

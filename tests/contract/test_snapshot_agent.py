@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from cpkit.errors import CpkitError
-from cpkit.inventory.spec import Node, SshTarget
+from cpkit.inventory.cluster import Node, SshTarget
 from cpkit.snapshot import agent, collect, kubeadm, measure
 from cpkit.snapshot.collect import parse_certificates
 from cpkit.snapshot.etcd import CommonRevision

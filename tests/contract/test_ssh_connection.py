@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cpkit.errors import Unreachable
-from cpkit.inventory.spec import Node
+from cpkit.inventory.cluster import Node
 from cpkit.ssh import CommandTimeout, Connection, connect, fan_out
 from tests.contract.processes import free_port
 from tests.contract.sshd import Sshd

@@ -2,7 +2,7 @@ import threading
 import time
 
 from cpkit.errors import CpkitError, Unreachable
-from cpkit.inventory.spec import Node, SshTarget
+from cpkit.inventory.cluster import Node, SshTarget
 from cpkit.ssh import fan_out
 
 NODES = [Node(name, name, "control_plane", SshTarget(name)) for name in ("cp1", "cp2", "cp3")]

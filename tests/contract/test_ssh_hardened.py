@@ -15,8 +15,8 @@ from typing import TypeVar
 
 import pytest
 
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.paths import ansible_root
 from cpkit.ssh import Connection, HostKeyUnknown, connect, fan_out
 from tests.contract.sshd import Sshd, keygen, sshd

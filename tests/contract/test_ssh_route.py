@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.errors import UsageError
-from cpkit.inventory.spec import SshTarget
+from cpkit.inventory.cluster import SshTarget
 from cpkit.ssh import route
 
 ME = getpass.getuser()

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from cpkit import ansible
 from cpkit.errors import Refused, UsageError
+from cpkit.inventory.cluster import SshTarget
 from cpkit.inventory.edit import with_address, with_nodes, write_hosts, write_signer, write_versions
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import SshTarget
 from cpkit.inventory.template import InitRequest, create_inventory, draft_inventory
 from cpkit.operations.adopt import adopt as adoption
 from cpkit.operations.operator import operator_inventory

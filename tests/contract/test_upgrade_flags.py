@@ -10,8 +10,8 @@ from cpkit.binaries.cache import Binary
 from cpkit.binaries.fetch import ensure
 from cpkit.change.binaries import refuse_flags
 from cpkit.change.components import Target
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.versions import version_table
 
 ROW = version_table().minors[version_table().default]

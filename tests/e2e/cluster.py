@@ -16,8 +16,8 @@ from tempfile import TemporaryFile
 from typing import Any
 
 from cpkit.binaries.fetch import cached
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.ssh import connect, fan_out
 from tests.e2e.lab import Lab, run_cpkit
 from tests.e2e.load import connector, retry_delay, send_request

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from cpkit.binaries.fetch import ensure
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.lab.containers import path_on_node
 from cpkit.operations.lab.kubeadm import write_file
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key

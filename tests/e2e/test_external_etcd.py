@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from cpkit.errors import Exit
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.operations.lab.kubeadm import adopt_options, offer_version, write_file
 from cpkit.versions import version_table
 from tests.e2e.etcd_service import etcd_keys, start_etcd

@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 
 from cpkit.errors import Exit
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.operations.lab.kubeadm_files import PAUSE
 from cpkit.pki import kubeadm

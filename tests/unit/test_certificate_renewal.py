@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives import hashes
 from cpkit.change.leaves import DueLeaf, RenewalTarget, RotateCertsOptions, due_leaves, node_identity, renewal_pass
 from cpkit.errors import Refused, Unreachable
 from cpkit.etcd.client import MemberStatus
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.rotate_certs import OPERATION, format_rotation_plan, plan_rotation
 from cpkit.pki.authorities import Authorities, new_authorities
 from cpkit.pki.certificates import certificate_to_pem, issue, key_from_pem, key_to_pem, new_key, profile_of

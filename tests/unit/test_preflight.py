@@ -13,7 +13,8 @@ from cpkit.change.preflight import PreflightReport, run_preflight
 from cpkit.errors import Exit, UsageError
 from cpkit.health.checks import Finding
 from cpkit.health.preflight import CHECKS, judge_preflight
-from cpkit.inventory.spec import Cluster, ClusterSpec, Endpoint, Node, SshTarget
+from cpkit.inventory.cluster import Cluster, Endpoint, Node, SshTarget
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.output.plans import preflight_json, preflight_page
 from cpkit.output.terminal import Terminal
 from cpkit.snapshot.agent import RIVALS, served_cluster
@@ -40,7 +41,7 @@ from cpkit.ssh import SudoRefused
 from tests.unit.cases import cases
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Role
+    from cpkit.inventory.cluster import Role
 
 GB = 10**9
 VIP = "10.0.0.100"

@@ -7,8 +7,8 @@ import pytest
 
 from cpkit.backup.archive import Manifest, NoSuchBackup
 from cpkit.backup.store import LATEST, open_store, write_manifest
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import choose_backup, format_other_machines, is_of_other_machines
 from tests.unit.cases import cases
 from tests.unit.manifests import make_manifest

@@ -16,8 +16,8 @@ from cpkit.backup.contents import COMPARED_FILES, MANIFEST
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.change.in_progress import restore_in_progress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import (
     RestoreOptions,
     check_kubeadm_servers,

@@ -20,7 +20,7 @@ from tests.unit.health_snapshots import Raw, host
 from tests.unit.test_upgrade_plan import SPEC, cluster_at, rules, target
 
 if TYPE_CHECKING:
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
 
 EMULATING = "1.37.2 as 1.36"
 BEFORE = "1.36.3/3.6.14"

@@ -6,7 +6,8 @@ import pytest
 
 from cpkit import waiting
 from cpkit.change.frame import open_change
-from cpkit.inventory.spec import Cluster, ClusterSpec, Endpoint
+from cpkit.inventory.cluster import Cluster, Endpoint
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.output.progress import TextView
 
 

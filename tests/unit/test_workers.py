@@ -8,7 +8,8 @@ from cpkit.change.kubelets import drainable
 from cpkit.change.stage import refuse_taken_names
 from cpkit.change.workloads import ClosedBudget, Pod
 from cpkit.errors import Refused, Unreachable
-from cpkit.inventory.spec import Cluster, ClusterSpec, Endpoint
+from cpkit.inventory.cluster import Cluster, Endpoint
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.operations.nodes.state import refuse_unreachable_but_alive
 from cpkit.operations.rotate_ca import plan_ca_rotation
 from cpkit.operations.upgrade import plan

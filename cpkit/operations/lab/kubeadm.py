@@ -10,8 +10,8 @@ from cpkit.binaries.images import Image, write_image
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.frame import open_change
 from cpkit.errors import CpkitError, Refused
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster, Node
 from cpkit.kube import CA_FILE, kubectl, read_from_any
 from cpkit.lab.containers import path_on_node
 from cpkit.lab.layout import KEY_NAME, SSH_USER, inventory_dir, known_layout, lab_dir

@@ -8,7 +8,8 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
-from cpkit.inventory.spec import API_PORT, Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
+from cpkit.inventory.spec import API_PORT
 from cpkit.versions import version_table
 
 REGISTRY = "registry.k8s.io"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cpkit.binaries.cache import Cache, host_arch
 from cpkit.errors import CpkitError, UsageError
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.lab.engine import Engine, engine_errors, find_engine
 from cpkit.lab.image import build_debian
 from cpkit.operations.lab.web import import_images

@@ -8,8 +8,8 @@ from cpkit.binaries.cache import AGNHOST, Target, host_arch
 from cpkit.binaries.fetch import fetch
 from cpkit.binaries.images import image_of
 from cpkit.errors import CpkitError
+from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Node
 from cpkit.kube import kubectl
 from cpkit.run import Listener
 from cpkit.ssh import Connection, connect, fan_out

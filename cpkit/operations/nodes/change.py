@@ -17,8 +17,8 @@ from cpkit.errors import CpkitError, UsageError
 from cpkit.health.checks import Finding, raise_blocking, wait_until_healthy
 from cpkit.health.gate import format_tolerance
 from cpkit.health.quorum import MembershipStage, format_stages, join, warn_if_even
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import write_hosts
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import monitor_api
 from cpkit.operations.nodes.state import collect_with_retries
 from cpkit.run import Confirm, Listener, Run, Step

@@ -13,8 +13,8 @@ from cpkit.etcd.client import MemberRow
 from cpkit.health.checks import Finding, judge
 from cpkit.health.gate import gate_after
 from cpkit.health.quorum import MembershipStage, State, join, joining, leader, leaving, membership, replacing
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import with_address, with_nodes, without_nodes
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import kubectl
 from cpkit.operations.nodes.change import NodeChange, NodeOptions, NodeResult, open_node_change, parse_nodes
 from cpkit.operations.nodes.membership import EtcdMembership, show_copy

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 from cpkit.change.members import MemberAccess
 from cpkit.errors import CpkitError, Refused
 from cpkit.etcd.client import EtcdRefused, EtcdTimeout, EtcdUnavailable, MemberRow
-from cpkit.inventory.spec import Node
+from cpkit.inventory.cluster import Node
 from cpkit.run import Meter
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect

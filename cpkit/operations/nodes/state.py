@@ -13,7 +13,7 @@ from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import gate_checks, judge, raise_blocking
 from cpkit.health.gate import spare_balancers
 from cpkit.health.quorum import State, join, membership
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.pki.ca_rotation import option_names
 from cpkit.snapshot.collect import collect_until, read_restore_facts
 from cpkit.snapshot.etcd import open_member

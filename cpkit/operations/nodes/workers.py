@@ -10,8 +10,8 @@ from cpkit.change.stage import refuse_taken_names, refuse_workers_alone
 from cpkit.errors import Refused
 from cpkit.health.kubelets import unready_nodes
 from cpkit.health.quorum import join
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import with_address, with_nodes, without_nodes
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import kubectl
 from cpkit.operations.nodes.change import NodeChange, NodeOptions, NodeResult, open_node_change, parse_nodes
 from cpkit.operations.nodes.state import collect_with_retries, refuse_unfinished_change, refuse_unreachable_but_alive

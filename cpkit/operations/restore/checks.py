@@ -15,7 +15,8 @@ from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_k
 from cpkit.health.checks import Finding
 from cpkit.health.quorum import join
 from cpkit.health.remedies import MOVE_DUPLICATE
-from cpkit.inventory.spec import SHARED_API_FLAGS, Cluster
+from cpkit.inventory.cluster import Cluster
+from cpkit.inventory.spec import SHARED_API_FLAGS
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
 from cpkit.snapshot.model import Snapshot

@@ -11,7 +11,7 @@ from cpkit.change.frame import open_change
 from cpkit.change.in_progress import restore_in_progress
 from cpkit.cluster_lock import require_unlocked
 from cpkit.health.quorum import Loss, format_loss, quorum_loss, refuse_avoidable_loss
-from cpkit.inventory.spec import Cluster
+from cpkit.inventory.cluster import Cluster
 from cpkit.operations.restore.checks import RestoreOptions, cluster_without_lost
 from cpkit.operations.restore.restore import RestoreResult, restore_etcd
 from cpkit.run import Confirm, Listener

@@ -26,8 +26,8 @@ from cpkit.health.checks import CHECKS, OF_OTHERS, Finding, judge, raise_blockin
 from cpkit.health.control_plane import ELECTED
 from cpkit.health.kubelets import misregistered
 from cpkit.health.quorum import join, leader
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import require_odd_control_plane
-from cpkit.inventory.spec import Cluster
 from cpkit.operations.restore.checks import (
     BY_HAND,
     MIB,

@@ -9,7 +9,7 @@ from typing import Any
 from cpkit.change.refusals import Refusal
 from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_columns, read_pods
 from cpkit.errors import CpkitError
-from cpkit.inventory.spec import Cluster, Endpoint
+from cpkit.inventory.cluster import Cluster, Endpoint
 from cpkit.kube import Api, admin_api
 from cpkit.ssh import connect
 from cpkit.versions import Version

@@ -8,7 +8,7 @@ from cpkit.change.refusals import Refusal
 from cpkit.errors import CpkitError
 from cpkit.health.quorum import join
 from cpkit.health.remedies import MOVE_DUPLICATE
-from cpkit.inventory.spec import Cluster, Node
+from cpkit.inventory.cluster import Cluster, Node
 from cpkit.snapshot.adoption import read_kubeadm_config, undone_in
 from cpkit.snapshot.drift import (
     KUBELET_CONFIG,

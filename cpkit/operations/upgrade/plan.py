@@ -29,7 +29,8 @@ from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
 from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, outdated_runtimes
-from cpkit.inventory.spec import Cluster, ClusterSpec
+from cpkit.inventory.cluster import Cluster
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
 from cpkit.operations.upgrade.kubeadm import refuse_kubeadm_upgrade
 from cpkit.operations.upgrade.passes import has_target, pass_name, upgrade_passes

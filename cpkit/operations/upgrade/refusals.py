@@ -8,7 +8,8 @@ from cpkit.change.binaries import refuse_flags, wanted_binaries
 from cpkit.change.components import KUBERNETES, Target, component_on_node, version_on_node
 from cpkit.change.refusals import Refusal
 from cpkit.health import gate
-from cpkit.inventory.spec import Cluster, ClusterSpec
+from cpkit.inventory.cluster import Cluster
+from cpkit.inventory.spec import ClusterSpec
 from cpkit.snapshot.model import Component, Snapshot
 from cpkit.versions import Version, version_table
 

@@ -20,9 +20,9 @@ from cpkit.change.refusals import raise_refusals
 from cpkit.change.rolling import Halt, Turn, stop_after_node
 from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import Refused
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import write_versions
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import Cluster
 from cpkit.kube import monitor_api
 from cpkit.operations.upgrade.etcd_downgrade import await_etcd_downgrade, cancel_etcd_downgrade, enable_etcd_downgrade
 from cpkit.operations.upgrade.passes import upgrade_passes

@@ -20,7 +20,7 @@ from cpkit.ssh import Connection, connect
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from cpkit.inventory.spec import Cluster
+    from cpkit.inventory.cluster import Cluster
 
 SLOWEST = 1 << 20  # bytes a second; a slower transfer times out
 
