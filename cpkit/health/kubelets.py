@@ -7,12 +7,12 @@ from cpkit.health.nodes import judge_units
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.agent import LAYOUTS
-from cpkit.snapshot.model import KubeNode, Plan, Snapshot
+from cpkit.snapshot.model import DesiredState, KubeNode, Snapshot
 
 NOT_REGISTERED = "node is not registered with the API server"
 
 
-def kubelet_units(plan: Plan) -> tuple[str, ...]:
+def kubelet_units(plan: DesiredState) -> tuple[str, ...]:
     """The units that run Pods on every node with a kubelet."""
     return tuple(unit for unit in LAYOUTS[plan.layout].kubelet_units if unit != "flannel" or plan.pod_network == unit)
 

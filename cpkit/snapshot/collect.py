@@ -28,11 +28,11 @@ from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials,
 from cpkit.snapshot.manifests import EtcdStorage, Manifests, read_manifests
 from cpkit.snapshot.model import (
     Certificate,
+    DesiredState,
     Disk,
     EtcdFacts,
     NodeFacts,
     Pem,
-    Plan,
     Probe,
     Report,
     Snapshot,
@@ -220,7 +220,7 @@ def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
     return Snapshot(
         taken=wall,
         seconds=monotonic() - began,
-        plan=Plan.of(cluster),
+        plan=DesiredState.of(cluster),
         nodes={name: visit.facts for name, visit in found.items()},
         etcd=etcd_facts(answers),
         endpoint=probe,

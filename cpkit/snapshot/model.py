@@ -239,7 +239,7 @@ class Report:
 
 
 @dataclass(frozen=True)
-class Plan:
+class DesiredState:
     """What the inventory says, as far as a judgement needs it."""
 
     cluster: str
@@ -278,7 +278,7 @@ class Plan:
         return {address: name for name, address in self.control_plane.items()}
 
     @classmethod
-    def of(cls, cluster: Cluster) -> "Plan":
+    def of(cls, cluster: Cluster) -> "DesiredState":
         """The part of a cluster's description that judgements need."""
         return cls(
             cluster=cluster.name,
@@ -358,7 +358,7 @@ class Snapshot:
 
     taken: float
     seconds: float
-    plan: Plan
+    plan: DesiredState
     nodes: dict[str, NodeFacts]
     etcd: EtcdFacts
     endpoint: Probe | None = None  # /readyz as the API's clients see it; None without a CA to verify it against

@@ -21,7 +21,7 @@ from cpkit.pki.certificates import certificate_to_pem, issue, key_from_pem, key_
 from cpkit.pki.leaves import ADMIN, LEAF_NAMES, MISFITS, HeldLeaf, Renewal, embedded_credentials, leaf_files, node_files
 from cpkit.run import open_run
 from cpkit.snapshot.collect import parse_certificates
-from cpkit.snapshot.model import EtcdFacts, Host, NodeFacts, Pem, Plan, Snapshot
+from cpkit.snapshot.model import DesiredState, EtcdFacts, Host, NodeFacts, Pem, Snapshot
 
 DAY = 86400.0
 PKI = "/etc/kubernetes/pki"
@@ -64,7 +64,7 @@ def snapshot_of(
 ) -> Snapshot:
     """Return a snapshot, some days from now, of nodes with these files."""
     now = dt.datetime.now(dt.UTC).timestamp() + after * DAY
-    plan = Plan.of(cluster)
+    plan = DesiredState.of(cluster)
     facts = {name: NodeFacts(name, "control_plane", plan.control_plane[name], error="no answer") for name in NODES}
     for name, files in nodes.items():
         if name not in unreachable:
