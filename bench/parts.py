@@ -29,9 +29,9 @@ from cpkit.inventory.load import load_inventory
 from cpkit.kube import tls_context, write_kubeconfig
 from cpkit.lab.containers import ssh_command
 from cpkit.lab.layout import Sizes, known_layout
+from cpkit.layout.paths import KUBELET_UNITS, UNITS
 from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.output.progress import TextView
-from cpkit.snapshot.agent import KUBELET_UNITS, UNITS
 from cpkit.snapshot.etcd import open_member
 from cpkit.versions import version_table
 from tests.e2e.cluster import Cluster, ServiceRequests, bootstrap

@@ -3,8 +3,8 @@
 from pathlib import PurePosixPath
 
 from cpkit.errors import CpkitError
+from cpkit.layout.paths import ETCD_SETTINGS
 from cpkit.pki.authorities import ENCRYPTION, ETCD_CA
-from cpkit.snapshot.agent import ETCD_SETTINGS
 from cpkit.snapshot.etcd import API_SERVER, PKI, moved_files
 from cpkit.snapshot.manifests import parse_container
 from cpkit.ssh import Connection, read_files

@@ -9,8 +9,8 @@ from cpkit.change.kubelets import runs_pods
 from cpkit.errors import Refused
 from cpkit.health.kubelets import kubelet_units
 from cpkit.health.quorum import join, refuse_moved_members
+from cpkit.layout.paths import UNITS
 from cpkit.pki.authorities import refuse_lost_etcd_data
-from cpkit.snapshot.agent import UNITS
 from cpkit.snapshot.model import Snapshot
 
 

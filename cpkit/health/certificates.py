@@ -20,10 +20,10 @@ from cpkit.health.checks import (
 )
 from cpkit.health.quorum import join, plural
 from cpkit.health.remedies import remedies
+from cpkit.layout.paths import KUBELET_PKI
 from cpkit.pki.authorities import AUTHORITIES, PKI, ca_file_of
 from cpkit.pki.ca_rotation import CA_NAMES, WORDS, Stage, option_names
 from cpkit.pki.leaves import HEALTHCHECK_CLIENT, LEAF_NAMES, leaf_path
-from cpkit.snapshot.agent import KUBELET_PKI
 from cpkit.snapshot.handshakes import Handshake
 from cpkit.snapshot.model import Certificate, NodeFacts, Probe, Snapshot
 

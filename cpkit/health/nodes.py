@@ -6,7 +6,7 @@ from statistics import median
 from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
-from cpkit.snapshot.agent import UNITS
+from cpkit.layout.paths import UNITS
 from cpkit.snapshot.model import Clock, Snapshot
 
 FLAPPING, RECENT = 3, 600.0  # restarts, and seconds within which they matter

@@ -6,7 +6,7 @@ from ipaddress import IPv4Network
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
-from cpkit.snapshot.agent import GUARD_UNIT, POLICY_UNIT
+from cpkit.layout.paths import GUARD_UNIT, POLICY_UNIT
 from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
 
 FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections

@@ -12,7 +12,7 @@ from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
 from cpkit.health.quorum import join
 from cpkit.health.runtime import containerd_version, other_provider, too_old
-from cpkit.snapshot.agent import RELAY_UNIT, RIVALS
+from cpkit.layout.paths import RELAY_UNIT, RIVALS
 from cpkit.snapshot.model import (
     PRIVATE_PORTS,
     Disk,

@@ -3,8 +3,8 @@
 from shlex import quote
 
 from cpkit.etcd.client import MemberRow
+from cpkit.layout.paths import KUBELET_PKI
 from cpkit.pki.authorities import PKI
-from cpkit.snapshot.agent import KUBELET_PKI
 from cpkit.snapshot.manifests import MANIFESTS
 from cpkit.snapshot.model import Snapshot
 

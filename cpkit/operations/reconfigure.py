@@ -34,9 +34,9 @@ from cpkit.health.control_plane import issuer_problems
 from cpkit.health.kubelets import misregistered
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl, monitor_api
+from cpkit.layout.paths import POLICY_UNIT
 from cpkit.pki.leaves import MISFITS, leaf_path
 from cpkit.run import Confirm, Listener
-from cpkit.snapshot.agent import POLICY_UNIT
 from cpkit.snapshot.collect import collect, collect_until
 from cpkit.snapshot.model import Snapshot
 

@@ -11,7 +11,8 @@ from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.cluster import ExternalMember, Node
 from cpkit.inventory.spec import parse_endpoint
-from cpkit.snapshot.agent import ETCD_SETTINGS, etcd_files
+from cpkit.layout.paths import ETCD_SETTINGS
+from cpkit.snapshot.agent import etcd_files
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
+from cpkit.layout.paths import KUBELET_UNITS
+from cpkit.layout.paths import UNITS as AGENT_UNITS
 from cpkit.paths import ansible_root
-from cpkit.snapshot.agent import KUBELET_UNITS
-from cpkit.snapshot.agent import UNITS as AGENT_UNITS
 from cpkit.systemd import quote, read_flags, write_flags
 
 VALUES = {

@@ -15,9 +15,10 @@ from cpkit.health.checks import Finding
 from cpkit.health.preflight import CHECKS, judge_preflight
 from cpkit.inventory.cluster import Cluster, Endpoint, Node, SshTarget
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.paths import RIVALS
 from cpkit.output.plans import preflight_json, preflight_page
 from cpkit.output.terminal import Terminal
-from cpkit.snapshot.agent import RIVALS, served_cluster
+from cpkit.snapshot.agent import served_cluster
 from cpkit.snapshot.model import (
     AccessProblem,
     Clock,

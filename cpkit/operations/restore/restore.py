@@ -28,6 +28,7 @@ from cpkit.health.kubelets import misregistered
 from cpkit.health.quorum import join, leader
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import require_odd_control_plane
+from cpkit.layout.paths import POLICY_UNIT
 from cpkit.operations.restore.checks import (
     BY_HAND,
     MIB,
@@ -46,7 +47,6 @@ from cpkit.operations.restore.checks import (
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
 from cpkit.run import Confirm, Listener, Meter, Run, step_reporter
-from cpkit.snapshot.agent import POLICY_UNIT
 from cpkit.snapshot.collect import ABORTING, RestoreFacts, collect, read_restore_facts
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import Snapshot
