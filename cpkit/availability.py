@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from statistics import median
 
-from cpkit.health.quorum import plural
 from cpkit.inventory.cluster import Endpoint
+from cpkit.text import plural
 
 INTERVAL = 0.25  # seconds between two requests to the endpoint; each on a new connection costs it 2 ms
 NODE_INTERVAL = 1.0  # the same for each node

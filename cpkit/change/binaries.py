@@ -11,7 +11,7 @@ from cpkit.change.components import Target
 from cpkit.change.refusals import Refusal
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.inventory.spec import ClusterSpec
-from cpkit.run import Listener
+from cpkit.runs.run import Listener
 from cpkit.ssh import connect, fan_out
 
 FLAGS_TIMEOUT = 20.0  # seconds a binary may take to read its flags

@@ -11,11 +11,11 @@ from typing import Any
 from cpkit.change.rolling import Halt
 from cpkit.change.workloads import ClosedBudget, Workload, budgets_on, read_closed_budgets, read_pods, read_workloads
 from cpkit.errors import CpkitError, Interrupted, Refused
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl
-from cpkit.run import Listener
+from cpkit.runs.run import Listener
 from cpkit.snapshot.model import DRAINED
+from cpkit.text import join
 from cpkit.waiting import scaled, timeouts_scaled, wait_for
 
 DRAIN_TIMEOUT = 600.0  # default seconds per node; storage operators rebuild a replica before they open their budget

@@ -10,10 +10,10 @@ from cpkit.change.components import COMPONENTS, component_on_node
 from cpkit.change.passes import raft_term
 from cpkit.change.plays import Plays
 from cpkit.errors import CpkitError
-from cpkit.history import read_run
 from cpkit.inventory.cluster import Cluster
-from cpkit.report import PAGE, write_report
-from cpkit.run import RESUME, Listener, explain_interrupt, open_run
+from cpkit.runs.history import read_run
+from cpkit.runs.report import PAGE, write_report
+from cpkit.runs.run import RESUME, Listener, explain_interrupt, open_run
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import timeouts_scaled

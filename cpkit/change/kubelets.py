@@ -10,10 +10,10 @@ from cpkit.change.rolling import Halt
 from cpkit.errors import CpkitError, Interrupted
 from cpkit.health.checks import raise_blocking, wait_until_healthy
 from cpkit.health.kubelets import unready_nodes
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.versions import Version
 
 UNITS = ("kubelet", "kube-proxy")  # those of Kubernetes' own version

@@ -1,20 +1,16 @@
 """Which leaf certificates are to be renewed, and whether they were."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from cpkit.change.rolling import GATE_TIMEOUT, Pass
 from cpkit.errors import CpkitError
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
-from cpkit.inventory.cluster import Cluster, Node
-from cpkit.pki.authorities import ETCD_CA, ca_file_of
-from cpkit.pki.certificates import OTHER_CA, Profile, difference
-from cpkit.pki.kubeadm import KUBEADM_LEAVES, renews_itself
-from cpkit.pki.leaves import EXPIRED, LEAF_NAMES, HeldLeaf, NodeIdentity, Renewal, leaf_path, leaves_of
+from cpkit.inventory.cluster import Cluster
+from cpkit.pki.leaves import LEAF_NAMES, Renewal
 from cpkit.snapshot.collect import collect, collect_until
-from cpkit.snapshot.model import Certificate, NodeFacts, Snapshot
+from cpkit.snapshot.leaves import RenewalTarget, is_renewed, unread_nodes
+from cpkit.snapshot.model import Snapshot
 
 ROTATE_PLAYBOOK = "rotate_certs.yml"
 WORKERS_PLAYBOOK = "steps/worker_certs.yml"
@@ -23,143 +19,9 @@ SERVED_TIMEOUT = 75.0  # seconds in which a kubelet has to load a new certificat
 FIXED_BY_ROTATION = frozenset({"certs.present", "certs.valid", "certs.chain", "certs.keys", "certs.names"})
 
 
-@dataclass(frozen=True)
-class DueLeaf:
-    """A certificate to renew, as it is now; fingerprint and serial are empty if there is none."""
-
-    node: str
-    name: str
-    fingerprint: str
-    serial: str
-    why: str
-
-
-@dataclass(frozen=True)
-class RenewalTarget:
-    """What a run renews: node -> leaf. Nodes that did not answer are left out."""
-
-    nodes: Mapping[str, Mapping[str, DueLeaf]]
-
-    @property
-    def leaves(self) -> tuple[DueLeaf, ...]:
-        return tuple(due for leaves in self.nodes.values() for due in leaves.values())
-
-    def variables(self) -> dict[str, dict[str, str]]:
-        """The variable `certificates_target` of the playbooks."""
-        return {node: {name: due.fingerprint for name, due in leaves.items()} for node, leaves in self.nodes.items()}
-
-    def to_journal(self) -> dict[str, Any]:
-        return {
-            node: {name: [due.fingerprint, due.serial, due.why] for name, due in leaves.items()}
-            for node, leaves in self.nodes.items()
-        }
-
-    @classmethod
-    def from_journal(cls, nodes: Mapping[str, Any]) -> "RenewalTarget":
-        return cls({node: {name: DueLeaf(node, name, *due) for name, due in nodes[node].items()} for node in nodes})
-
-    def left(self, snapshot: Snapshot) -> "RenewalTarget":
-        """The part that is not renewed yet."""
-        return RenewalTarget(
-            {
-                node: {name: due for name, due in leaves.items() if not _is_renewed(snapshot.nodes[node], due)}
-                for node, leaves in self.nodes.items()
-                if node in snapshot.nodes
-            }
-        )
-
-    def over(self, other: "RenewalTarget") -> "RenewalTarget":
-        """Both targets; where they name the same leaf, this one counts."""
-        names = sorted({*self.nodes, *other.nodes})
-        return RenewalTarget({node: {**other.nodes.get(node, {}), **self.nodes.get(node, {})} for node in names})
-
-
 def collect_from_all(cluster: Cluster) -> Snapshot:
     """A snapshot in which every node told what it holds, or the last of those that were taken in a while."""
     return collect_until(cluster, lambda snapshot: not unread_nodes(snapshot), timeout=GATE_TIMEOUT)
-
-
-def unread_nodes(snapshot: Snapshot) -> dict[str, str]:
-    """The control-plane nodes that did not tell what they hold, and why."""
-    found = {}
-    for name, facts in snapshot.control_plane.items():
-        missing = facts.host.missing if facts.host else {"": facts.error}
-        if why := next((missing[each] for each in ("", "rotation", "certificates") if each in missing), ""):
-            found[name] = why
-    return found
-
-
-def due_leaves(cluster: Cluster, snapshot: Snapshot, renewal: Renewal) -> RenewalTarget:
-    """Find the certificates that are to be renewed, on every node that answered."""
-    found = {}
-    for node, facts in {**snapshot.control_plane, **snapshot.workers}.items():
-        if facts.host is None or "certificates" in facts.host.missing:
-            continue
-        leaves = _wanted_leaves(cluster, facts, snapshot.taken)
-        reasons = {name: _reason(facts, name, profile, renewal, snapshot.taken) for name, profile in leaves.items()}
-        due = {name: (why, _find_certificate(facts, name)) for name, why in reasons.items() if why}
-        found[node] = {
-            name: DueLeaf(node, name, held.fingerprint if held else "", held.serial if held else "", why)
-            for name, (why, held) in due.items()
-        }
-    return RenewalTarget(found)
-
-
-def _wanted_leaves(cluster: Cluster, facts: NodeFacts, now: float) -> dict[str, Profile | None]:
-    """The certificates of a node by name, and what each is to say. Those of kubeadm's say what they said before."""
-    if cluster.spec.cluster_layout == "cpkit":
-        return {leaf.name: leaf.profile for leaf in leaves_of(node_identity(cluster, facts))}
-    elsewhere = ETCD_CA[0] if cluster.external_members else ""
-    held = {name: _find_certificate(facts, name) for name in KUBEADM_LEAVES if ca_file_of(leaf_path(name)) != elsewhere}
-    there = {name: each for name, each in held.items() if each and not each.error}
-    return {name: None for name, each in there.items() if not renews_itself(name, each.not_after, now)}
-
-
-def node_identity(cluster: Cluster, node: Node | NodeFacts) -> NodeIdentity:
-    spec, host = cluster.spec, node.host if isinstance(node, NodeFacts) else None
-    return NodeIdentity(
-        role="worker" if node.role == "worker" else "control_plane",
-        name=node.name,
-        address=node.address,
-        endpoint_host=cluster.endpoint.host,
-        endpoint_port=cluster.endpoint.port,
-        service_address=cluster.service_address,
-        dns_domain=spec.cluster_dns_domain,
-        extra_sans=spec.cluster_extra_sans,
-        key_type=spec.pki_key_type,
-        leaf_days=spec.pki_leaf_days,
-        kubelet=not (host and host.without_kubelet),
-    )
-
-
-def _reason(facts: NodeFacts, name: str, wanted: Profile | None, renewal: Renewal, now: float) -> str:
-    """Why a certificate is to be renewed; empty if it is not."""
-    held = _find_certificate(facts, name)
-    if held is None or held.error:
-        return ("cannot be read" if held else "is missing") if renewal.touches(name) else ""
-    misfit = _misfit(held, wanted, now)
-    return renewal.reason(HeldLeaf(name, held.fingerprint, held.not_before, held.not_after, misfit), now)
-
-
-def _misfit(held: Certificate, wanted: Profile | None, now: float) -> str:
-    if held.signed_by != ca_file_of(held.path):
-        return OTHER_CA
-    if held.not_after <= now:
-        return EXPIRED
-    if held.not_before > now:
-        return "is not valid yet"
-    if held.key != "match":
-        return "does not match its key"
-    return difference(held.profile, wanted) if held.profile and wanted else ""
-
-
-def _find_certificate(facts: NodeFacts, name: str) -> Certificate | None:
-    return next((each for each in facts.certificates if each.path == leaf_path(name)), None)
-
-
-def _is_renewed(facts: NodeFacts, due: DueLeaf) -> bool:
-    held = _find_certificate(facts, due.name)
-    return held is not None and not held.error and held.fingerprint != due.fingerprint
 
 
 def renewal_pass(target: RenewalTarget) -> Pass:
@@ -168,7 +30,7 @@ def renewal_pass(target: RenewalTarget) -> Pass:
     def done(snapshot: Snapshot, node: str) -> bool:
         facts = snapshot.nodes[node]
         copies = facts.host is not None and facts.host.kept
-        return not copies and all(_is_renewed(facts, due) for due in target.nodes.get(node, {}).values())
+        return not copies and all(is_renewed(facts, due) for due in target.nodes.get(node, {}).values())
 
     variables = {"certificates_target": target.variables(), "gate_asked": True}
     return Pass("Renew certificates", ROTATE_PLAYBOOK, done, variables, fixes=FIXED_BY_ROTATION)
@@ -201,9 +63,3 @@ def require_served(cluster: Cluster, workers: list[str]) -> None:
 
     _, found = wait_until_healthy(lambda: collect(cluster), check, deadline=SERVED_TIMEOUT)
     raise_blocking(found, "the new certificates are not in use", failed=CpkitError)
-
-
-def leaf_serials(target: RenewalTarget, snapshot: Snapshot) -> tuple[tuple[DueLeaf, str], ...]:
-    """Every certificate of a target, with its serial now."""
-    found = ((due, _find_certificate(snapshot.nodes[due.node], due.name)) for due in target.leaves)
-    return tuple((due, held.serial if held else "") for due, held in found)

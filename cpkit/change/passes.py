@@ -13,7 +13,7 @@ from cpkit.health.checks import raise_blocking, wait_until_healthy
 from cpkit.health.gate import gate_before
 from cpkit.health.maintenance import next_leader
 from cpkit.health.quorum import leader
-from cpkit.run import Step
+from cpkit.runs.run import Step
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 

@@ -8,7 +8,7 @@ from cpkit import ansible
 from cpkit.change.rolling import Turn
 from cpkit.errors import CpkitError, Exit, Locked, Refused, Unreachable
 from cpkit.inventory.cluster import Cluster, Node
-from cpkit.run import Listener, Run, Step, step_reporter
+from cpkit.runs.run import Listener, Run, Step, step_reporter
 from cpkit.ssh import connect, fan_out
 
 REACH_TIMEOUT = 120.0  # seconds for all machines together; each gives up sooner

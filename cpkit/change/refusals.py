@@ -3,14 +3,14 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from cpkit.change.components import KUBERNETES
-from cpkit.change.kubelets import UNITS, drainable
+from cpkit.change.components import KUBERNETES, component_on_node, emulated_minor
+from cpkit.change.kubelets import UNITS, drainable, runs_pods
 from cpkit.change.workloads import ClosedBudget, Pod, budgets_on, read_closed_budgets, read_pods
 from cpkit.errors import Refused, Unreachable
-from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, other_provider
 from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot.model import Host, Runtime, Snapshot
+from cpkit.text import join
 from cpkit.versions import Version
 
 
@@ -115,3 +115,40 @@ def format_refusals(refusals: Iterable[Refusal]) -> list[str]:
 def require_inventory_versions(snapshot: Snapshot) -> None:
     """Refuse a cluster of other versions: bootstrap would start a new version on a node that happens to be down."""
     raise_refusals(list(refuse_version_changes(snapshot)), "cpkit plan")
+
+
+def refuse_taken_names(snapshot: Snapshot, names: Collection[str]) -> None:
+    """Refuse to give a machine the name of a Node that is another machine."""
+    known = snapshot.kube_nodes or {}
+    for name in names:
+        if name in known and (name not in snapshot.nodes or (known[name].ready and not runs_pods(snapshot, name))):
+            gone = "" if known[name].ready else f" or, if that machine is gone for good: kubectl delete node {name}"
+            hint = (
+                f"Choose another name{gone}\n"
+                "  If it is this machine, and has just stopped, run the same command again in a minute."
+            )
+            raise Refused(f"the cluster has a Node {name} already, which is another machine", hint=hint)
+
+
+def refuse_workers_alone(snapshot: Snapshot) -> None:
+    """Refuse workers of a control plane without kubelets: that has no DNS and gives them no rights."""
+    if alone := sorted(snapshot.control_plane.keys() - snapshot.kubelets.keys()):
+        raise Refused(
+            "the control plane was installed without kubelets, and workers need the DNS that runs there",
+            node=alone[0],
+            hint="Give it kubelets first: cpkit bootstrap --kubelets",
+        )
+
+
+def refuse_newer_kubelets(snapshot: Snapshot, names: Collection[str]) -> None:
+    """Refuse machines without a kubelet until an upgrade is finalized: theirs would be newer than what is emulated."""
+    emulated = emulated_minor(snapshot)
+    selected = {name: component_on_node(snapshot, name, "kubelet").selected for name in snapshot.kubelets}
+    waits = emulated and not {*selected.values()} <= {"", snapshot.plan.kubernetes}  # the others were not upgraded yet
+    for name in names:
+        if waits and not selected.get(name):
+            raise Refused(
+                f"its kubelet would be newer than Kubernetes {emulated}, which the API servers emulate",
+                node=name,
+                hint="First finalize the upgrade, or roll it back: cpkit upgrade finalize, cpkit upgrade rollback",
+            )

@@ -20,7 +20,7 @@ from cpkit.health import gate
 from cpkit.health.checks import CHECKS, Finding, raise_blocking, wait_until_healthy
 from cpkit.health.quorum import leader
 from cpkit.layout.paths import POLICY_UNIT, RELAY_UNIT
-from cpkit.run import Listener, Step
+from cpkit.runs.run import Listener, Step
 from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import PAUSE, SLOW_HOSTS
 

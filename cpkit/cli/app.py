@@ -10,7 +10,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from cpkit import __version__, earlier
+from cpkit import __version__, compat
 from cpkit.cli.options import echo
 from cpkit.errors import CpkitError, Exit, without_secrets
 
@@ -77,7 +77,7 @@ class LazyGroup(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """The command that is called or completed, imported now."""
-        args = earlier.translate(args)
+        args = compat.translate(args)
         if args[0] == "help":
             args = [*args[1:], "--help"]
         if not ctx.resilient_parsing and args[0] not in COMMANDS and (close := get_close_matches(args[0], COMMANDS, 1)):

@@ -42,12 +42,12 @@ if TYPE_CHECKING:
     from cpkit.backup.archive import Manifest, Verification
     from cpkit.backup.keys import DecryptWith, EncryptWith
     from cpkit.backup.store import Catalogue, Store, Trust
-    from cpkit.change.backup import BackupResult
+    from cpkit.backup.take import BackupResult
     from cpkit.inventory.cluster import Cluster
     from cpkit.inventory.spec import ClusterSpec
     from cpkit.operations.backup import PrunePlan
     from cpkit.operations.restore.restore import RestoreResult
-    from cpkit.run import Listener
+    from cpkit.runs.run import Listener
 
 NameArgument = Annotated[
     str, typer.Argument(metavar="BACKUP", help="Backup name, or `latest`.", autocompletion=complete.backups)
@@ -219,7 +219,7 @@ def take(
     no plaintext is written to disk. A backup is listed only after cpkit has read it back. This command works without
     etcd quorum.
     """
-    from cpkit.change.backup import BackupOptions, take_backup
+    from cpkit.backup.take import BackupOptions, take_backup
 
     if include_keys_in_clear and not no_encrypt:
         raise UsageError("--include-keys-in-clear needs --no-encrypt")
@@ -306,7 +306,7 @@ def verify(
     from cpkit.backup.store import find_backup, read_catalogue
     from cpkit.backup.verify import verify_backup
     from cpkit.operations.drill import DrillOptions, note_check, run_drill
-    from cpkit.run import Meter
+    from cpkit.runs.run import Meter
 
     if scratch and not drill:
         raise UsageError("--scratch needs --drill")
@@ -743,7 +743,7 @@ def etcd(
 def _new_backup(cluster: "Cluster", location: str, listener: "Listener") -> str:
     """Back up what was restored, if the inventory has a key to encrypt it to; returns its name."""
     from cpkit.backup import keys
-    from cpkit.change.backup import BackupOptions, take_backup
+    from cpkit.backup.take import BackupOptions, take_backup
 
     if not cluster.spec.backup_recipients:
         listener.say("the inventory sets no backup_recipients, so no new backup was taken")

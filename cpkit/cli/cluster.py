@@ -35,7 +35,7 @@ from cpkit.cli.options import (
 from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from cpkit.change.preflight import PreflightReport
+    from cpkit.health.preflight_report import PreflightReport
     from cpkit.inventory.trust import Issuer
     from cpkit.operations.bootstrap import BootstrapOptions, BootstrapResult
     from cpkit.operations.reconfigure import ReconfigureResult
@@ -212,7 +212,7 @@ def preflight(
 
     Exit codes: 0 ready, 3 a check failed, 4 a node's state is unknown.
     """
-    from cpkit.change.preflight import run_preflight
+    from cpkit.health.preflight_report import run_preflight
 
     cluster = load_cluster(inventory, ask_become_pass, instead="cpkit health")
     with run_view() as view:
@@ -283,7 +283,7 @@ def bootstrap(
 
 
 def _format_bootstrapped(inventory: str, options: "BootstrapOptions", result: "BootstrapResult") -> str:
-    from cpkit.health.quorum import join, plural
+    from cpkit.text import join, plural
 
     changed = f"{result.changed} {plural('change', result.changed)}"
     if options.dry_run:
@@ -461,8 +461,8 @@ def reconfigure(
 
 
 def reconfigure_summary(inventory: str, done: "ReconfigureResult", *, dry_run: bool) -> str:
-    from cpkit.health.quorum import plural
     from cpkit.operations.reconfigure import format_drift
+    from cpkit.text import plural
 
     lines = format_drift(done.plan)
     if not done.plan.rounds:

@@ -15,7 +15,7 @@ from cpkit.errors import Interrupted, Refused, UsageError, visible
 if TYPE_CHECKING:
     from cpkit.inventory.cluster import Cluster
     from cpkit.output.progress import JsonView, TextView
-    from cpkit.run import Confirm
+    from cpkit.runs.run import Confirm
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -210,14 +210,14 @@ def _confirmation(view: "TextView | JsonView", ask: Callable[[], bool], *, given
 
 def format_availability(availability: str, elections: int) -> list[str]:
     """Say how the API was available during a run, and how often etcd elected a leader."""
-    from cpkit.health.quorum import plural
+    from cpkit.text import plural
 
     return [f"API availability: {availability}", f"{elections} etcd leader {plural('election', elections)}"]
 
 
 def format_files(directory: Path) -> list[str]:
     """Say where a run that changed nodes one by one has left its journal and its page."""
-    from cpkit.report import PAGE
+    from cpkit.runs.report import PAGE
 
     return [f"Run directory: {directory}", f"Report: {directory / PAGE}"]
 

@@ -25,7 +25,7 @@ from cpkit.cli.options import (
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:
-    from cpkit.history import RunRecord
+    from cpkit.runs.history import RunRecord
 
 
 runs_app = new_app(
@@ -52,7 +52,7 @@ def list_(
     output: OutputOption = "table",
 ) -> None:
     """List the runs of a cluster, or of all clusters, newest first."""
-    from cpkit.history import list_runs, run_directories
+    from cpkit.runs.history import list_runs, run_directories
 
     cluster = _cluster_name(inventory)
     records, count = list_runs(cluster, limit), len(run_directories(cluster))
@@ -75,7 +75,7 @@ def list_(
 )
 def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: OutputOption = "table") -> None:
     """Show a run's steps, its errors, and API availability during the run."""
-    from cpkit.history import find_run
+    from cpkit.runs.history import find_run
 
     record = find_run(run, _cluster_name(inventory))
     if output == "json":
@@ -103,8 +103,8 @@ def report(
     output: OutputOption = "table",
 ) -> None:
     """Write an HTML report of a run, with a timeline of node changes and API availability."""
-    from cpkit.history import find_run
-    from cpkit.report import PAGE, write_report
+    from cpkit.runs.history import find_run
+    from cpkit.runs.report import PAGE, write_report
 
     record = find_run(run, _cluster_name(inventory))
     path = file or record.directory / PAGE
@@ -115,8 +115,8 @@ def report(
 
 def _cluster_name(inventory: str) -> str:
     """Read the cluster's name from its inventory; one whose inventory is gone is found by its name."""
-    from cpkit.history import run_directories
     from cpkit.inventory.load import load_inventory
+    from cpkit.runs.history import run_directories
 
     if not inventory or ("/" not in inventory and run_directories(inventory)):
         return inventory
@@ -163,7 +163,7 @@ def _run_json(record: "RunRecord") -> dict[str, Any]:
 
 
 def _format_run(record: "RunRecord") -> Iterator[str]:
-    from cpkit.report import format_duration, format_time
+    from cpkit.runs.report import format_duration, format_time
 
     yield f"{MARKS[record.outcome]} {record.operation} of {record.cluster}: {record.outcome}, {_duration(record)}"
     yield f"  {format_time(record.began)}, by {record.owner}"
@@ -194,7 +194,7 @@ def _format_run(record: "RunRecord") -> Iterator[str]:
 
 
 def _duration(record: "RunRecord") -> str:
-    from cpkit.report import format_duration
+    from cpkit.runs.report import format_duration
 
     return format_duration(record.seconds)
 
@@ -223,8 +223,8 @@ def unlock(
     You do not need to unlock to resume your own run. First make sure that the other run is no longer active, because
     concurrent runs can break a cluster.
     """
-    from cpkit.cluster_lock import lock_holders, release_locks
-    from cpkit.report import format_time
+    from cpkit.runs.cluster_lock import lock_holders, release_locks
+    from cpkit.runs.report import format_time
 
     cluster = load_cluster(inventory, ask_become_pass)
     held = [holder for holder in lock_holders(cluster).values() if holder]

@@ -64,10 +64,10 @@ def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat,
 
 
 def _summary(inventory: str, cluster: "Cluster", options: "UpgradeOptions", done: "UpgradeResult") -> list[str]:
-    from cpkit.health.quorum import plural
     from cpkit.inventory.load import load_inventory
     from cpkit.operations.upgrade.plan import format_upgrade_plan
     from cpkit.operations.upgrade.target import inventory_versions
+    from cpkit.text import plural
     from cpkit.versions import version_table
 
     plan, target = done.plan, done.plan.target

@@ -18,7 +18,6 @@ from cpkit.health.checks import (
     unknown,
     warn,
 )
-from cpkit.health.quorum import join, plural
 from cpkit.health.remedies import remedies
 from cpkit.layout.paths import KUBELET_PKI
 from cpkit.pki.authorities import AUTHORITIES, PKI, ca_file_of
@@ -26,6 +25,7 @@ from cpkit.pki.ca_rotation import CA_NAMES, WORDS, Stage, option_names
 from cpkit.pki.leaves import HEALTHCHECK_CLIENT, LEAF_NAMES, leaf_path
 from cpkit.snapshot.handshakes import Handshake
 from cpkit.snapshot.model import Certificate, NodeFacts, Probe, Snapshot
+from cpkit.text import join, plural
 
 DAY = 86400.0
 WARN_DAYS, FAIL_DAYS = 30, 7

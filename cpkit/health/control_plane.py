@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, most_common, node_check, ok, unknown, warn
-from cpkit.health.quorum import join
 from cpkit.health.remedies import MOVE_DUPLICATE, remedies
 from cpkit.snapshot.model import Host, IssuerAnswer, Lease, Snapshot
+from cpkit.text import join
 
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 BUNDLES = ("/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/pki/front-proxy-ca.crt", "/etc/kubernetes/pki/etcd/ca.crt")

@@ -16,9 +16,10 @@ from cpkit.health.checks import (
     warn,
     why_silent,
 )
-from cpkit.health.quorum import MOVED, State, join, leader, membership, warn_if_even
+from cpkit.health.quorum import MOVED, State, leader, membership, warn_if_even
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 CATCH_UP = 1000  # log entries; more behind than this is not caught up
 NOTABLE_LAG = 100

@@ -5,9 +5,10 @@ from collections.abc import Collection, Iterator
 from cpkit.errors import require_known
 from cpkit.health.certificates import RETURN
 from cpkit.health.checks import CHECKS, Finding, Verdict, fail, gate_checks, judge, ok, unknown
-from cpkit.health.quorum import State, join, membership
+from cpkit.health.quorum import State, membership
 from cpkit.layout.paths import UNITS
 from cpkit.snapshot.model import NodeFacts, Snapshot
+from cpkit.text import join
 
 # What does not change by a restart, and lets no node be back: it is asked before a node is touched.
 LASTING = (*RETURN, "node.disk", "etcd.alarms")

@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterator
 
 from cpkit.health.checks import Finding, NodeSeen, Verdict, check, fail, judge, node_check, ok, unknown, warn
 from cpkit.health.nodes import judge_units
-from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.agent import LAYOUTS
 from cpkit.snapshot.model import DesiredState, KubeNode, Snapshot
+from cpkit.text import join
 
 NOT_REGISTERED = "node is not registered with the API server"
 

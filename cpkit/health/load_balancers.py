@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, Verdict, check, fail, ok, unknown, warn
-from cpkit.health.quorum import join
 from cpkit.snapshot.model import NodeFacts, Server, Snapshot
+from cpkit.text import join
 
 CA, HAPROXY_CA = "/etc/kubernetes/pki/ca.crt", "/etc/haproxy/kubernetes-ca.crt"
 HAPROXY = "On the load balancer: systemctl status haproxy, journalctl -u haproxy"

@@ -4,10 +4,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
 from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
-from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.layout.paths import UNITS
 from cpkit.snapshot.model import Clock, Snapshot
+from cpkit.text import join
 
 FLAPPING, RECENT = 3, 600.0  # restarts, and seconds within which they matter
 DISK_WARN, DISK_FAIL = 0.20, 0.05  # of the file system free

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
-from cpkit.health.quorum import join
 from cpkit.health.remedies import remedies
 from cpkit.layout.paths import GUARD_UNIT, POLICY_UNIT
 from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
+from cpkit.text import join
 
 FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections
 POLICY_STALLED = 30.0  # seconds without a heartbeat; systemd restarts the controller after 60

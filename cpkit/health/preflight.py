@@ -10,7 +10,6 @@ from cpkit.health.checks import Finding, Level, Verdict, fail, ok, unknown, warn
 from cpkit.health.control_plane import issuer_problems
 from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
-from cpkit.health.quorum import join
 from cpkit.health.runtime import containerd_version, other_provider, too_old
 from cpkit.layout.paths import RELAY_UNIT, RIVALS
 from cpkit.snapshot.model import (
@@ -23,6 +22,7 @@ from cpkit.snapshot.model import (
     VipProbe,
     needed_ports,
 )
+from cpkit.text import join
 
 Verdicts = Iterator[Verdict]
 

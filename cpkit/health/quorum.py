@@ -1,6 +1,6 @@
 """Quorum arithmetic: what may be lost, and how members join and leave."""
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
@@ -11,6 +11,7 @@ from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import most_common
 from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import ETCD_CLIENTS, Snapshot
+from cpkit.text import join, plural
 
 
 class State(StrEnum):
@@ -99,18 +100,6 @@ class Membership:
             if any(member.state is state for member in self.members)
         ]
         return f" ({'; '.join(parts)})" if parts else ""
-
-
-def plural(word: str, count: int) -> str:
-    return word if count == 1 else f"{word}s"
-
-
-def join(names: Iterable[str]) -> str:
-    """Names as a sentence lists them: `a`, `a and b`, `a, b and c`."""
-    listed = list(names)
-    if len(listed) < 2:
-        return "".join(listed)
-    return f"{', '.join(listed[:-1])} and {listed[-1]}"
 
 
 def membership(snapshot: Snapshot) -> Membership:

@@ -18,7 +18,7 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from cpkit.earlier import knows_variable
+from cpkit.compat import knows_variable
 from cpkit.errors import UsageError, visible
 from cpkit.inventory.cluster import Cluster, Endpoint, Node, Role, SshTarget
 from cpkit.inventory.connection import FORCED, override_settings, ssh_options

@@ -5,26 +5,25 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from cpkit import ansible, kube
-from cpkit.change.backup import trust_own_backups
+from cpkit.backup.take import trust_own_backups
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.frame import monitored, open_change
 from cpkit.change.plays import apply_roles
 from cpkit.change.preflight import require_preflight, say_findings
-from cpkit.change.refusals import require_inventory_versions
-from cpkit.change.stage import (
-    BootstrapStage,
-    bootstrap_stage,
+from cpkit.change.refusals import (
     refuse_newer_kubelets,
     refuse_taken_names,
     refuse_workers_alone,
+    require_inventory_versions,
 )
 from cpkit.errors import CpkitError, require_known
+from cpkit.health.bootstrap import BootstrapStage, bootstrap_stage
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.preflight import IGNORABLE
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import require_odd_control_plane
 from cpkit.kube import monitor_api
-from cpkit.run import Confirm, Listener
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import SLOW_HOSTS, scaled

@@ -40,7 +40,7 @@ from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pe
 from cpkit.pki.encryption_config import without_kms
 from cpkit.pki.leaves import kubeconfig
 from cpkit.processes import with_death_signal
-from cpkit.run import Listener, Meter, user_and_host
+from cpkit.runs.run import Listener, Meter, user_and_host
 from cpkit.versions import Version
 
 MIB = 1 << 20

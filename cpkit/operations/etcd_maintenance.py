@@ -7,7 +7,6 @@ from time import monotonic
 
 from cpkit.change.frame import open_change
 from cpkit.change.members import Handover, MemberAccess, hand_over_leadership, members_over_ssh
-from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.etcd.client import Alarm, EtcdError, EtcdRefused, MemberStatus
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
@@ -23,10 +22,12 @@ from cpkit.health.maintenance import (
     refuse_as_leader,
     why_not_back,
 )
-from cpkit.health.quorum import join, leader, membership
+from cpkit.health.quorum import leader, membership
 from cpkit.inventory.cluster import Cluster
-from cpkit.run import Confirm, Listener, Run, Step, open_run, step_reporter
+from cpkit.runs.cluster_lock import require_unlocked
+from cpkit.runs.run import Confirm, Listener, Run, Step, open_run, step_reporter
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.waiting import scaled
 
 

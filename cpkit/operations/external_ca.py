@@ -17,26 +17,24 @@ from cpkit.change.leaves import (
     WORKERS_PLAYBOOK,
     RotateCertsOptions,
     collect_from_all,
-    due_leaves,
     format_leaves,
-    node_identity,
     require_served,
-    unread_nodes,
 )
 from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
 from cpkit.change.rolling import Pass, Turn, pending_nodes, stop_after_node
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, visible
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
 from cpkit.pki.authorities import CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA
 from cpkit.pki.csr import REQUESTS, SignedLeaf, find_faults, fingerprint, request_fault, request_path
 from cpkit.pki.leaves import LEAF_NAMES, Leaf, leaf_path, leaves_of
-from cpkit.run import Confirm, Listener
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
+from cpkit.snapshot.leaves import due_leaves, node_identity, unread_nodes
 from cpkit.snapshot.model import NodeFacts, Snapshot
 from cpkit.ssh import connect, fan_out, read_files
+from cpkit.text import join
 
 OPERATION = "rotate-signed"
 TIMEOUT = 10.0

@@ -11,16 +11,16 @@ from cpkit import ansible
 from cpkit.change.components import running_kubernetes
 from cpkit.change.frame import open_change
 from cpkit.change.plays import Plays
-from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, Refused
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster, Node, Role
 from cpkit.inventory.template import literal, scalar
 from cpkit.kube import kubectl
-from cpkit.run import Confirm, Listener
+from cpkit.runs.cluster_lock import require_unlocked
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
 from cpkit.ssh import SSH_PORT, connect, fan_out
 from cpkit.ssh_keys import new_ssh_key, public_ssh_key
+from cpkit.text import join
 from cpkit.waiting import scaled
 
 NAMESPACE, DEPLOYMENT, SECRET = "cpkit", "cpkit-operator", "cpkit-inventory"

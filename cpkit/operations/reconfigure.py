@@ -11,12 +11,12 @@ from typing import Any
 
 from cpkit import ansible
 from cpkit.availability import Monitor
-from cpkit.change.backup import trust_own_backups
+from cpkit.backup.take import trust_own_backups
 from cpkit.change.binaries import fetch_binaries, refuse_flags
 from cpkit.change.components import GROUPS, Group, Round, Target
 from cpkit.change.frame import monitored, open_change
 from cpkit.change.kubelets import require_ready
-from cpkit.change.leaves import RenewalTarget, due_leaves, renewal_pass
+from cpkit.change.leaves import renewal_pass
 from cpkit.change.passes import explain_stop, run_passes
 from cpkit.change.plays import Plays
 from cpkit.change.refusals import (
@@ -28,16 +28,17 @@ from cpkit.change.refusals import (
     require_inventory_versions,
 )
 from cpkit.change.rolling import BRING_BACK, Pass, Turn, change_in_progress, pending_nodes, stop_after_node
-from cpkit.change.stage import bootstrap_stage
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable, require_known
+from cpkit.health.bootstrap import bootstrap_stage
 from cpkit.health.control_plane import issuer_problems
 from cpkit.health.kubelets import misregistered
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import kubectl, monitor_api
 from cpkit.layout.paths import POLICY_UNIT
 from cpkit.pki.leaves import MISFITS, leaf_path
-from cpkit.run import Confirm, Listener
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect, collect_until
+from cpkit.snapshot.leaves import RenewalTarget, due_leaves
 from cpkit.snapshot.model import Snapshot
 
 REACHABLE_TIMEOUT = 10.0  # seconds for nodes that are busy

@@ -6,15 +6,15 @@ from pathlib import Path
 
 from cpkit import ansible
 from cpkit.backup.keys import EncryptWith
-from cpkit.change.backup import BackupOptions, take_backup
+from cpkit.backup.take import BackupOptions, take_backup
 from cpkit.change.frame import open_change
-from cpkit.cluster_lock import release_own_locks, require_unlocked
 from cpkit.errors import Refused, Unreachable, UsageError, require_known
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster
-from cpkit.run import Confirm, Listener
+from cpkit.runs.cluster_lock import release_own_locks, require_unlocked
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect_until
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 ASIDE = "/var/lib/cpkit/aside"  # role retire makes a dated folder in it
 # What a reset leaves on the machines, and the command that removes it.

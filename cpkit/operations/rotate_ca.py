@@ -15,16 +15,14 @@ from cryptography.hazmat.primitives import hashes
 
 from cpkit.availability import Monitor
 from cpkit.change.frame import monitored, open_change
-from cpkit.change.in_progress import new_cas
 from cpkit.change.kubelets import require_ready
-from cpkit.change.leaves import collect_from_all, unread_nodes
+from cpkit.change.leaves import collect_from_all
 from cpkit.change.passes import collect_and_log_leader, run_passes
 from cpkit.change.plays import Plays
 from cpkit.change.rolling import Halt, Pass, stop_after_node
 from cpkit.errors import CpkitError, Refused, Unreachable
 from cpkit.health.certificates import judge_handshakes
 from cpkit.health.checks import raise_blocking, wait_until_healthy
-from cpkit.history import unfinished_target
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import Api, admin_api, check_kubeconfig_path, kubectl, with_authority, write_kubeconfig
 from cpkit.pki.authorities import (
@@ -49,8 +47,11 @@ from cpkit.pki.ca_rotation import (
 from cpkit.pki.certificates import Authority, certificate_from_pem, is_issued_by
 from cpkit.pki.leaves import ADMIN, LEAF_NAMES, leaf_path
 from cpkit.processes import secrets_descriptor
-from cpkit.run import Confirm, Listener
+from cpkit.runs.history import unfinished_target
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot import handshakes
+from cpkit.snapshot.in_progress import new_cas
+from cpkit.snapshot.leaves import unread_nodes
 from cpkit.snapshot.model import NodeFacts, Rotation, Snapshot
 from cpkit.ssh import connect, fan_out, read_files
 from cpkit.waiting import wait_for

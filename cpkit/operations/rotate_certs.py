@@ -7,17 +7,12 @@ from typing import Any
 
 from cpkit import ansible
 from cpkit.change.frame import monitored, open_change
-from cpkit.change.in_progress import restore_in_progress
 from cpkit.change.leaves import (
     FIXED_BY_ROTATION,
     ROTATE_PLAYBOOK,
     WORKERS_PLAYBOOK,
-    DueLeaf,
-    RenewalTarget,
     RotateCertsOptions,
-    due_leaves,
     format_leaves,
-    leaf_serials,
     renewal_pass,
     require_served,
 )
@@ -28,16 +23,18 @@ from cpkit.errors import Refused, Unreachable, UsageError
 from cpkit.health.certificates import days_left, short_path
 from cpkit.health.checks import OF_OTHERS, Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.gate import gate_before
-from cpkit.health.quorum import join
-from cpkit.history import unfinished_target
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
 from cpkit.pki.authorities import AUTHORITIES, ETCD_CA
 from cpkit.pki.kubeadm import CONTROLLER_FILES
 from cpkit.pki.leaves import CONTROLLERS, EXPIRED, Renewal
-from cpkit.run import Confirm, Listener
+from cpkit.runs.history import unfinished_target
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect, read_restore_facts
+from cpkit.snapshot.in_progress import restore_in_progress
+from cpkit.snapshot.leaves import DueLeaf, RenewalTarget, due_leaves, leaf_serials
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 OPERATION = "rotate-certs"
 RECOVER_PLAYBOOK = "renew_expired_certs.yml"

@@ -12,14 +12,13 @@ from typing import Protocol
 
 from cpkit import ansible
 from cpkit.backup.keys import EncryptWith
-from cpkit.change.backup import BackupOptions, take_backup
+from cpkit.backup.take import BackupOptions, take_backup
 from cpkit.change.frame import monitored, open_change
 from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
 from cpkit.change.rolling import Pass, stop_after_node
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.etcd.client import Row, range_end, resource_prefix
-from cpkit.history import unfinished_target
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import CONNECTIONS, Api, ApiError, admin_api, monitor_api
 from cpkit.pki.authorities import ENCRYPTION
@@ -33,7 +32,8 @@ from cpkit.pki.encryption_config import (
     with_keys,
 )
 from cpkit.processes import secrets_descriptor
-from cpkit.run import Confirm, Listener
+from cpkit.runs.history import unfinished_target
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot import etcd
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect, fan_out, first_answer, read_files

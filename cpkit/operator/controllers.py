@@ -12,7 +12,6 @@ import kopf
 
 from cpkit.backup.store import PERIODS, same_place
 from cpkit.change.components import running_versions, upgrade_begun
-from cpkit.change.leaves import due_leaves
 from cpkit.errors import CpkitError, Exit, UsageError
 from cpkit.health.checks import Finding, judge
 from cpkit.inventory.cluster import Cluster
@@ -43,6 +42,7 @@ from cpkit.operator.rules import (
 )
 from cpkit.pki.leaves import Renewal
 from cpkit.snapshot.collect import collect
+from cpkit.snapshot.leaves import due_leaves
 from cpkit.snapshot.model import Snapshot
 
 CLUSTER = "cluster"  # the name of the only ControlPlane

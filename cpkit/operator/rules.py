@@ -11,13 +11,13 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from croniter import croniter
 
 from cpkit.change.components import running_versions
-from cpkit.change.leaves import DueLeaf
 from cpkit.errors import UsageError
 from cpkit.health.certificates import FAIL_DAYS, credentials, first_to_expire, format_days
 from cpkit.health.checks import Finding, exit_code, group_findings
 from cpkit.health.gate import format_tolerance
 from cpkit.health.quorum import membership
 from cpkit.pki.leaves import DAY, HeldLeaf, Renewal
+from cpkit.snapshot.leaves import DueLeaf
 from cpkit.snapshot.model import Snapshot
 from cpkit.versions import Version
 

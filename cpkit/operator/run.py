@@ -14,7 +14,6 @@ from kubernetes import config
 from kubernetes.leaderelection.electionconfig import Config
 from kubernetes.leaderelection.leaderelection import LeaderElection
 
-from cpkit.cluster_lock import lock_owner, release_own_locks
 from cpkit.errors import CpkitError
 from cpkit.kube import Api, api_of_kubeconfig, api_of_pod
 from cpkit.operations.operator import BACKUPS, CONTROL_PLANES, GROUP, NAMESPACE, SCHEDULES
@@ -29,6 +28,7 @@ from cpkit.operator.api import (
 from cpkit.operator.commands import Commands
 from cpkit.operator.controllers import CLUSTER, Operator
 from cpkit.operator.metrics import Metrics, serve
+from cpkit.runs.cluster_lock import lock_owner, release_own_locks
 
 log = logging.getLogger(__name__)
 KINDS_INTERVAL = 5.0  # seconds between two looks for the definitions of cpkit's kinds

@@ -6,9 +6,9 @@ from dataclasses import asdict
 from shlex import quote
 from typing import Any
 
-from cpkit.health.quorum import join, plural
 from cpkit.inventory.template import scalar
 from cpkit.operations.adopt.adopt import Adoption
+from cpkit.text import join, plural
 
 LISTED = 5  # workers that are named
 

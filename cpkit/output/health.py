@@ -20,8 +20,9 @@ from cpkit.health.control_plane import ELECTED, holder, leases
 from cpkit.health.gate import format_tolerance, stoppable_nodes
 from cpkit.health.load_balancers import vip_holders
 from cpkit.health.nodes import quantile
-from cpkit.health.quorum import leader, membership, plural
+from cpkit.health.quorum import leader, membership
 from cpkit.snapshot.model import KubeNode, NodeFacts, Snapshot
+from cpkit.text import plural
 
 MARKS: dict[Level, tuple[str, str]] = {
     "ok": ("●", "green"),

@@ -11,16 +11,17 @@ from rich.table import Table
 from rich.text import Text
 
 from cpkit.change.components import COMPONENTS, Target, format_version
-from cpkit.change.preflight import PreflightReport
 from cpkit.errors import Exit
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import Finding
 from cpkit.health.preflight import CHECKS
-from cpkit.health.quorum import leader, membership, plural
+from cpkit.health.preflight_report import PreflightReport
+from cpkit.health.quorum import leader, membership
 from cpkit.operations.reconfigure import DriftPlan, format_diffs, format_drift
 from cpkit.operations.upgrade.plan import ComponentChange, UpgradePlan, format_upgrade_plan
 from cpkit.output.health import findings_table
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import plural
 
 LINE_STYLES = {"+": "green", "-": "red", "@": "dim", "✗": "bold red", "?": "magenta", "▲": "yellow", "→": "dim"}
 

@@ -8,7 +8,7 @@ from cpkit import __version__
 from cpkit.backup.archive import Hash, Manifest, Name, Source, count_resources
 from cpkit.backup.keys import EncryptWith
 from cpkit.backup.store import Store
-from cpkit.change.backup import NewBackup, store_backup
+from cpkit.backup.take import NewBackup, store_backup
 from cpkit.etcd.client import MemberClient
 from cpkit.output.progress import TextView
 from cpkit.versions import version_table

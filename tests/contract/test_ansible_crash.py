@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from cpkit.errors import Locked
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 from tests.contract.processes import descendants
 
 RUN = """
 import sys
 from pathlib import Path
 from cpkit import ansible
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 
 root = Path(sys.argv[1])
 with open_run("prod", "bootstrap") as run:
@@ -30,7 +30,7 @@ with open_run("prod", "bootstrap") as run:
 # Takes the lock, starts a worker that holds it for a moment, and waits to be killed.
 ORPHAN = """
 import subprocess, sys, time
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 
 with open_run("prod", "bootstrap") as run:
     worker = subprocess.Popen(["sleep", sys.argv[1]], pass_fds=[run.lock], start_new_session=True)

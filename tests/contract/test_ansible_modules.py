@@ -461,7 +461,7 @@ def test_only_the_owner_can_release_the_lock(lock: Lock) -> None:
 
 def owner_of(state: Path) -> str:
     """Return the owner of locks that a machine with this state directory takes."""
-    line = [sys.executable, "-c", "from cpkit.cluster_lock import lock_owner; print(lock_owner())"]
+    line = [sys.executable, "-c", "from cpkit.runs.cluster_lock import lock_owner; print(lock_owner())"]
     environment = os.environ | {"XDG_STATE_HOME": str(state)}
     return subprocess.run(line, env=environment, capture_output=True, text=True, check=True).stdout.strip()
 

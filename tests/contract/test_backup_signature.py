@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from cpkit.backup import take
 from cpkit.backup.archive import Verification
 from cpkit.backup.signature import public_half
 from cpkit.backup.store import Store, Trust, find_backup, open_store, read_catalogue, record_check, write_manifest
-from cpkit.change import backup
 from cpkit.errors import CpkitError
 from cpkit.inventory.edit import write_signer
 from cpkit.inventory.load import load_inventory
@@ -92,15 +92,15 @@ def test_a_damaged_key_is_refused_with_its_node_and_path(
     server: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "backup.key"
-    monkeypatch.setattr(backup, "BACKUP_KEY", str(path))
+    monkeypatch.setattr(take, "BACKUP_KEY", str(path))
     with connect(server.node()) as connection:
-        assert backup.read_signing_key(connection) == ""
+        assert take.read_signing_key(connection) == ""
         path.write_text(OWN)
-        assert backup.read_signing_key(connection) == OWN
+        assert take.read_signing_key(connection) == OWN
         for damaged in (OWN[:50].encode(), b"\xff\0", OWN.replace("PRIVATE", "PUBLIC").encode()):
             path.write_bytes(damaged)
             with pytest.raises(CpkitError, match=f"^cp1: {path}, which signs backups, is damaged$") as refused:
-                backup.read_signing_key(connection)
+                take.read_signing_key(connection)
             assert "cpkit reconfigure" in refused.value.hint
 
 
@@ -122,14 +122,14 @@ def test_an_inventory_that_cpkit_cannot_write_is_told_what_latest_means(
     said: str,
 ) -> None:
     (tmp_path / "backup.key").write_text(OWN)
-    monkeypatch.setattr(backup, "BACKUP_KEY", str(tmp_path / "backup.key"))
+    monkeypatch.setattr(take, "BACKUP_KEY", str(tmp_path / "backup.key"))
     (tmp_path / "hosts.yml").write_text(
         "all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.11}}}}, "
         f"vars: {{cluster_name: prod, cluster_endpoint: 192.0.2.11, backup_signers: {signers}}}}}\n"
     )
     cluster = replace(load_inventory(tmp_path / "hosts.yml"), control_plane=(server.node(),))
     with TextView() as view:
-        backup.trust_own_backups(cluster, view)
+        take.trust_own_backups(cluster, view)
     told = capsys.readouterr().err
     assert said in told
     assert (public_half(OWN) in told) == bool(said)

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from cpkit.errors import CpkitError, Exit, Locked
-from cpkit.history import unfinished_target
-from cpkit.run import Run, open_run, user_and_host
+from cpkit.runs.history import unfinished_target
+from cpkit.runs.run import Run, open_run, user_and_host
 
 pytestmark = pytest.mark.usefixtures("state_home")
 

@@ -14,7 +14,7 @@ from cpkit.health.quorum import membership
 from cpkit.output.health import health_json
 from cpkit.output.progress import JsonView
 from cpkit.paths import ansible_root
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 from tests.e2e.cluster import Health, wait_until
 from tests.e2e.journal import AfterPass, InTurn, Role, assert_changed_in_order, changed_hosts, events_of, turns
 from tests.e2e.rotation import this_round

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cpkit import earlier
+from cpkit import compat
 from cpkit.errors import UsageError
 
 ROOT = Path(__file__).parents[2]
@@ -39,7 +39,7 @@ def later(release: str, part: str) -> list[Any]:
 def translated(*words: str) -> list[str]:
     """The words of today; none if the command or option is gone."""
     try:
-        return earlier.translate(words)
+        return compat.translate(words)
     except UsageError:
         return []
 
@@ -61,9 +61,9 @@ def test_every_command_and_option_works_unless_a_later_release_dropped_it(today:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_variable_is_known(today: Release, release: str) -> None:
-    known = {*today["variables"].split(), *earlier.VARIABLES}
+    known = {*today["variables"].split(), *compat.VARIABLES}
     assert {*recorded(release)["variables"].split()} <= known
-    assert not any({*earlier.VARIABLES} & {*each.split()} for each in later(release, "variables"))
+    assert not any({*compat.VARIABLES} & {*each.split()} for each in later(release, "variables"))
 
 
 @pytest.mark.parametrize("name", RELEASES[1:])  # only commands and variables are recorded for the first

@@ -14,11 +14,11 @@ from cpkit.availability import Availability, Followed, Requests, Series
 from cpkit.change.frame import open_change
 from cpkit.cli.runs import runs_app
 from cpkit.errors import CpkitError, Interrupted, UsageError
-from cpkit.history import RunRecord, find_run, list_runs, read_run
 from cpkit.inventory.load import load_inventory
 from cpkit.output.progress import TextView
-from cpkit.report import PAGE, render_report
-from cpkit.run import Run, open_run
+from cpkit.runs.history import RunRecord, find_run, list_runs, read_run
+from cpkit.runs.report import PAGE, render_report
+from cpkit.runs.run import Run, open_run
 from tests.contract.cli import invoke
 
 SVG = "{http://www.w3.org/2000/svg}"

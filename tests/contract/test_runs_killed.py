@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from cpkit.history import find_run, list_runs
-from cpkit.report import render_report
-from cpkit.run import open_run
+from cpkit.runs.history import find_run, list_runs
+from cpkit.runs.report import render_report
+from cpkit.runs.run import open_run
 
 RUN = """
 import sys
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 with open_run("prod", "upgrade") as run:
     run.write("plan", command="ansible-playbook upgrade.yml")
     with run.step("Install the binaries on all nodes"):

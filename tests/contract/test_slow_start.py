@@ -10,7 +10,7 @@ import pytest
 
 from cpkit.operations.nodes import membership
 from cpkit.output.progress import TextView
-from cpkit.run import Meter
+from cpkit.runs.run import Meter
 from tests.contract.ansible_module import Result, run_module
 from tests.contract.sshd import Sshd
 

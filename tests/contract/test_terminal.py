@@ -12,14 +12,14 @@ import pytest
 from cpkit.cli.runs import runs_app
 from cpkit.errors import CpkitError, visible
 from cpkit.health.checks import judge
-from cpkit.history import find_run
 from cpkit.output.certs import certs_page
 from cpkit.output.health import health_metrics, health_page
 from cpkit.output.plans import members_page
 from cpkit.output.progress import TextView
 from cpkit.output.terminal import Terminal
-from cpkit.report import render_report
-from cpkit.run import open_run
+from cpkit.runs.history import find_run
+from cpkit.runs.report import render_report
+from cpkit.runs.run import open_run
 from tests.contract.cli import invoke
 from tests.unit.health_snapshots import snapshot_with
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from cpkit.errors import Exit
-from cpkit.run import ORPHAN_TIMEOUT
+from cpkit.runs.run import ORPHAN_TIMEOUT
 from tests.e2e.cluster import wait_until
 from tests.e2e.journal import events_of
 from tests.e2e.lab import TIMEOUT, Lab

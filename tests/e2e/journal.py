@@ -3,8 +3,8 @@
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from cpkit.history import ENDS, read_events
 from cpkit.paths import ansible_root
+from cpkit.runs.history import ENDS, read_events
 
 Role = StrEnum("Role", sorted(path.name for path in (ansible_root() / "roles").iterdir()))
 

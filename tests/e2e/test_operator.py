@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from cpkit.change.leaves import node_identity
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.lab.layout import KEY_NAME, lab_dir
 from cpkit.paths import cache_dir, state_dir
 from cpkit.pki.leaves import leaves_of
+from cpkit.snapshot.leaves import node_identity
 from tests.contract import s3_server
 from tests.contract.sshd import use_home
 from tests.e2e.certificates import leaf_files, read_authorities, renewed, serials, write_files

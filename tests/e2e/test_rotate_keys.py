@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.ciphers.modes import CBC
 from cryptography.hazmat.primitives.padding import PKCS7
 from nacl.secret import SecretBox
 
-from cpkit.change.leaves import RenewalTarget, node_identity, renewal_pass
+from cpkit.change.leaves import renewal_pass
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.kube import tls_context
@@ -22,6 +22,7 @@ from cpkit.pki.encryption_config import Key, parse_encryption, with_keys
 from cpkit.pki.leaves import LEAF_NAMES, leaves_of
 from cpkit.processes import secrets_descriptor
 from cpkit.snapshot.etcd import open_member
+from cpkit.snapshot.leaves import RenewalTarget, node_identity
 from tests.e2e.background import in_background, kill_at
 from tests.e2e.certificates import (
     CHECKSUMS,

@@ -51,7 +51,7 @@ def json_keys() -> dict[str, str]:
     from cpkit.binaries.cache import ETCD, Cache, Origin, Target
     from cpkit.health.checks import judge
     from cpkit.output.health import health_json
-    from cpkit.run import open_run
+    from cpkit.runs.run import open_run
     from cpkit.versions import Version
     from tests.unit.health_snapshots import captured
     from tests.unit.manifests import make_manifest

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from cpkit.change.stage import bootstrap_stage
 from cpkit.errors import Refused
+from cpkit.health.bootstrap import bootstrap_stage
 from cpkit.health.checks import judge
 from cpkit.snapshot.model import Snapshot
 from tests.unit.health_snapshots import Raw, snapshot_with

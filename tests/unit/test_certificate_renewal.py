@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from cpkit.change.leaves import DueLeaf, RenewalTarget, RotateCertsOptions, due_leaves, node_identity, renewal_pass
+from cpkit.change.leaves import RotateCertsOptions, renewal_pass
 from cpkit.errors import Refused, Unreachable
 from cpkit.etcd.client import MemberStatus
 from cpkit.inventory.cluster import Cluster
@@ -19,8 +19,9 @@ from cpkit.operations.rotate_certs import OPERATION, format_rotation_plan, plan_
 from cpkit.pki.authorities import Authorities, new_authorities
 from cpkit.pki.certificates import certificate_to_pem, issue, key_from_pem, key_to_pem, new_key, profile_of
 from cpkit.pki.leaves import ADMIN, LEAF_NAMES, MISFITS, HeldLeaf, Renewal, embedded_credentials, leaf_files, node_files
-from cpkit.run import open_run
+from cpkit.runs.run import open_run
 from cpkit.snapshot.collect import parse_certificates
+from cpkit.snapshot.leaves import DueLeaf, RenewalTarget, due_leaves, node_identity
 from cpkit.snapshot.model import DesiredState, EtcdFacts, Host, NodeFacts, Pem, Snapshot
 
 DAY = 86400.0

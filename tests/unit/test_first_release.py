@@ -3,8 +3,9 @@
 import pytest
 
 from cpkit.change.kubelets import outdated_kubelets
-from cpkit.change.stage import bootstrap_stage, refuse_workers_alone
+from cpkit.change.refusals import refuse_workers_alone
 from cpkit.errors import Refused
+from cpkit.health.bootstrap import bootstrap_stage
 from cpkit.health.checks import judge
 from cpkit.operations.reconfigure import node_changes, timer_changes
 from cpkit.versions import Version

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cpkit.change.stage import refuse_unknown_members
 from cpkit.errors import Refused, Unreachable, UsageError
+from cpkit.health.bootstrap import refuse_unknown_members
 from cpkit.health.quorum import State
 from cpkit.operations.nodes.change import NodeOptions, parse_nodes
 from cpkit.operations.nodes.control_plane import plan_replacement

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from cpkit.change.leaves import DueLeaf
 from cpkit.errors import Exit, UsageError
 from cpkit.health.checks import judge
 from cpkit.operations.operator import manifests
@@ -38,6 +37,7 @@ from cpkit.operator.rules import (
     with_times,
 )
 from cpkit.pki.leaves import DAY
+from cpkit.snapshot.leaves import DueLeaf
 from cpkit.snapshot.model import Snapshot
 from cpkit.versions import Version
 from tests.unit.cases import cases

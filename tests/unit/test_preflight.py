@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from cpkit.change.preflight import PreflightReport, run_preflight
 from cpkit.errors import Exit, UsageError
 from cpkit.health.checks import Finding
 from cpkit.health.preflight import CHECKS, judge_preflight
+from cpkit.health.preflight_report import PreflightReport, run_preflight
 from cpkit.inventory.cluster import Cluster, Endpoint, Node, SshTarget
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.layout.paths import RIVALS

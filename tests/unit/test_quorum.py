@@ -7,9 +7,10 @@ from itertools import combinations, product
 import pytest
 
 from cpkit.etcd.client import MemberRow, MemberStatus
-from cpkit.health.quorum import Member, Membership, State, join
+from cpkit.health.quorum import Member, Membership, State
 from cpkit.snapshot.collect import etcd_facts
 from cpkit.snapshot.etcd import Answer
+from cpkit.text import join
 from tests.unit.cases import cases
 
 NAMES = ("cp1", "cp2", "cp3", "cp4", "cp5", "cp6", "cp7")

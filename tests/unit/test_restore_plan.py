@@ -14,7 +14,6 @@ from cpkit.ansible import Play
 from cpkit.backup.archive import Manifest, Object, archive_name
 from cpkit.backup.contents import COMPARED_FILES, MANIFEST
 from cpkit.backup.verify import VerifiedBackup
-from cpkit.change.in_progress import restore_in_progress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
@@ -33,6 +32,7 @@ from cpkit.operations.restore.restore import CheckedRestore, format_plan, wrong_
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot import agent
 from cpkit.snapshot.collect import RESTORE_STAGES, RestoreFacts, RestoreMarker
+from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.manifests import EtcdStorage
 from cpkit.snapshot.model import Disk
 from tests.unit.cases import cases

@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from cpkit.change.components import Target, allowed_downgrade
-from cpkit.change.refusals import require_inventory_versions
+from cpkit.change.refusals import refuse_newer_kubelets, require_inventory_versions
 from cpkit.change.rolling import pending_nodes
-from cpkit.change.stage import refuse_newer_kubelets
 from cpkit.errors import Refused, UsageError
 from cpkit.health.checks import judge
 from cpkit.operations.nodes.state import refuse_unfinished_change

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.change.kubelets import drainable
-from cpkit.change.stage import refuse_taken_names
+from cpkit.change.refusals import refuse_taken_names
 from cpkit.change.workloads import ClosedBudget, Pod
 from cpkit.errors import Refused, Unreachable
 from cpkit.inventory.cluster import Cluster, Endpoint

@@ -8,7 +8,6 @@ from typing import Any
 
 from cpkit.change.refusals import Refusal
 from cpkit.errors import UsageError, require_known
-from cpkit.health.quorum import join
 from cpkit.inventory.spec import API_PORT
 from cpkit.inventory.template import InitRequest, Machines, create_inventory, draft_inventory, require_free
 from cpkit.operations.adopt import refusals
@@ -24,6 +23,7 @@ from cpkit.snapshot.adoption import (
     read_control_plane_node,
     undone_by_upgrade,
 )
+from cpkit.text import join
 from cpkit.versions import Version, version_table
 
 Progress = Callable[[str], None]

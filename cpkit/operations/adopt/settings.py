@@ -13,12 +13,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from pydantic import ValidationError
 from ruamel.yaml import YAML
 
-from cpkit.health.quorum import join
 from cpkit.inventory.spec import API_PORT, ClusterSpec, variables_schema
 from cpkit.operations.adopt.refusals import external_members
 from cpkit.paths import ansible_root
 from cpkit.pki.certificates import certificate_from_pem, sans_of
 from cpkit.snapshot.adoption import FoundCluster, Machine, Process
+from cpkit.text import join
 
 ROLES = {
     "etcd": "etcd",

@@ -25,7 +25,7 @@ from cpkit.operations.lab.kubeadm_files import (
     node_files,
 )
 from cpkit.operations.lab.web import IMPORT, import_images
-from cpkit.run import Listener
+from cpkit.runs.run import Listener
 from cpkit.ssh import connect
 from cpkit.versions import Version
 

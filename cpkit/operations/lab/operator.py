@@ -14,7 +14,7 @@ from cpkit.lab.engine import Engine, engine_errors, find_engine
 from cpkit.lab.image import build_debian
 from cpkit.operations.lab.web import import_images
 from cpkit.paths import ansible_root
-from cpkit.run import Listener
+from cpkit.runs.run import Listener
 
 REPOSITORY = "localhost/cpkit-operator"
 BASE = "localhost/cpkit-operator-base:bookworm"

@@ -11,7 +11,7 @@ from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
 from cpkit.kube import kubectl
-from cpkit.run import Listener
+from cpkit.runs.run import Listener
 from cpkit.ssh import Connection, connect, fan_out
 from cpkit.versions import version_table
 

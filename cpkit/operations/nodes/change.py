@@ -12,18 +12,19 @@ from cpkit.change.kubelets import drainable
 from cpkit.change.plays import Plays
 from cpkit.change.preflight import require_preflight
 from cpkit.change.workloads import ClosedBudget
-from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import CpkitError, UsageError
 from cpkit.health.checks import Finding, raise_blocking, wait_until_healthy
 from cpkit.health.gate import format_tolerance
-from cpkit.health.quorum import MembershipStage, format_stages, join, warn_if_even
+from cpkit.health.quorum import MembershipStage, format_stages, warn_if_even
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import write_hosts
 from cpkit.kube import monitor_api
 from cpkit.operations.nodes.state import collect_with_retries
-from cpkit.run import Confirm, Listener, Run, Step
+from cpkit.runs.cluster_lock import require_unlocked
+from cpkit.runs.run import Confirm, Listener, Run, Step
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 BACK_TIMEOUT = 90.0  # for a node, or etcd, to be healthy after a change
 

@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.drain import uncordon_on_failure
 from cpkit.change.members import hand_over_leadership, members_over_ssh
-from cpkit.change.refusals import plan_drain
-from cpkit.change.stage import refuse_taken_names, refuse_unknown_members
+from cpkit.change.refusals import plan_drain, refuse_taken_names
 from cpkit.errors import Refused, Unreachable, UsageError, require_known
 from cpkit.etcd.client import MemberRow
+from cpkit.health.bootstrap import refuse_unknown_members
 from cpkit.health.checks import Finding, judge
 from cpkit.health.gate import gate_after
-from cpkit.health.quorum import MembershipStage, State, join, joining, leader, leaving, membership, replacing
+from cpkit.health.quorum import MembershipStage, State, joining, leader, leaving, membership, replacing
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import with_address, with_nodes, without_nodes
 from cpkit.kube import kubectl
@@ -32,8 +32,9 @@ from cpkit.operations.nodes.state import (
     require_others_healthy,
     with_planned_members,
 )
-from cpkit.run import Confirm, Listener, Meter
+from cpkit.runs.run import Confirm, Listener, Meter
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 
 def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:

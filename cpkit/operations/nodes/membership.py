@@ -10,7 +10,7 @@ from cpkit.change.members import MemberAccess
 from cpkit.errors import CpkitError, Refused
 from cpkit.etcd.client import EtcdRefused, EtcdTimeout, EtcdUnavailable, MemberRow
 from cpkit.inventory.cluster import Node
-from cpkit.run import Meter
+from cpkit.runs.run import Meter
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect
 from cpkit.waiting import scaled

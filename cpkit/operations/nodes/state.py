@@ -3,21 +3,21 @@
 from collections.abc import Collection
 from dataclasses import replace
 
-from cpkit.change.in_progress import new_cas, restore_in_progress
 from cpkit.change.kubelets import runs_pods
 from cpkit.change.members import CALL_TIMEOUT
-from cpkit.change.refusals import require_inventory_versions
-from cpkit.change.stage import refuse_newer_kubelets
+from cpkit.change.refusals import refuse_newer_kubelets, require_inventory_versions
 from cpkit.errors import CpkitError, Refused, require_known
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import gate_checks, judge, raise_blocking
 from cpkit.health.gate import spare_balancers
-from cpkit.health.quorum import State, join, membership
+from cpkit.health.quorum import State, membership
 from cpkit.inventory.cluster import Cluster
 from cpkit.pki.ca_rotation import option_names
 from cpkit.snapshot.collect import collect_until, read_restore_facts
 from cpkit.snapshot.etcd import open_member
+from cpkit.snapshot.in_progress import new_cas, restore_in_progress
 from cpkit.snapshot.model import NodeFacts, Snapshot
+from cpkit.text import join
 
 ETCD_PORT, API_PORT = 2380, 6443
 REACHABLE_TIMEOUT = 75.0  # seconds; a busy machine is not dead, and a Node counts as ready for 50 s after its end

@@ -5,18 +5,17 @@ from collections.abc import Sequence
 from cpkit.binaries.fetch import CONTROL_PLANE_ONLY
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.kubelets import require_ready, runs_pods
-from cpkit.change.refusals import plan_drain
-from cpkit.change.stage import refuse_taken_names, refuse_workers_alone
+from cpkit.change.refusals import plan_drain, refuse_taken_names, refuse_workers_alone
 from cpkit.errors import Refused
 from cpkit.health.kubelets import unready_nodes
-from cpkit.health.quorum import join
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import with_address, with_nodes, without_nodes
 from cpkit.kube import kubectl
 from cpkit.operations.nodes.change import NodeChange, NodeOptions, NodeResult, open_node_change, parse_nodes
 from cpkit.operations.nodes.state import collect_with_retries, refuse_unfinished_change, refuse_unreachable_but_alive
-from cpkit.run import Confirm, Listener
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 
 def add_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:

@@ -10,16 +10,16 @@ from cpkit.backup.keys import DecryptWith
 from cpkit.backup.kubeadm import UNENCRYPTED
 from cpkit.backup.store import LATEST, Store, Trust, find_backup, read_catalogue
 from cpkit.backup.verify import VerifiedBackup
-from cpkit.change.in_progress import Facts, RestoreInProgress
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_known
 from cpkit.health.checks import Finding
-from cpkit.health.quorum import join
 from cpkit.health.remedies import MOVE_DUPLICATE
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import SHARED_API_FLAGS
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
+from cpkit.snapshot.in_progress import Facts, RestoreInProgress
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.versions import Version
 
 MIB = 1 << 20

@@ -6,16 +6,16 @@ from dataclasses import asdict, dataclass, field
 from cpkit.backup.archive import Manifest
 from cpkit.backup.keys import DecryptWith, EncryptWith
 from cpkit.backup.store import Trust, find_backup, open_store
-from cpkit.change.backup import BackupOptions, take_backup
+from cpkit.backup.take import BackupOptions, take_backup
 from cpkit.change.frame import open_change
-from cpkit.change.in_progress import restore_in_progress
-from cpkit.cluster_lock import require_unlocked
 from cpkit.health.quorum import Loss, format_loss, quorum_loss, refuse_avoidable_loss
 from cpkit.inventory.cluster import Cluster
 from cpkit.operations.restore.checks import RestoreOptions, cluster_without_lost
 from cpkit.operations.restore.restore import RestoreResult, restore_etcd
-from cpkit.run import Confirm, Listener
+from cpkit.runs.cluster_lock import require_unlocked
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect, read_restore_facts
+from cpkit.snapshot.in_progress import restore_in_progress
 
 READINGS, PAUSE = 3, 4.0  # a slow election is no loss of quorum
 

@@ -12,12 +12,11 @@ from cpkit.backup.archive import Manifest, count_resources
 from cpkit.backup.contents import COMPARED_FILES, key_files
 from cpkit.backup.keys import key_to_texts
 from cpkit.backup.store import Store, Trust, find_backup, open_store
+from cpkit.backup.take import trust_own_backups
 from cpkit.backup.verify import VerifiedBackup, verify_backup
 from cpkit.binaries.cache import COREDNS, ETCD, FLANNEL, KUBERNETES, PAUSE
-from cpkit.change.backup import trust_own_backups
 from cpkit.change.binaries import fetch_binaries
 from cpkit.change.frame import monitored, open_change
-from cpkit.change.in_progress import RestoreInProgress, restore_in_progress
 from cpkit.change.plays import Plays, apply_roles
 from cpkit.change.preflight import require_preflight, say_findings
 from cpkit.errors import CpkitError, Refused
@@ -25,7 +24,7 @@ from cpkit.etcd.client import MemberClient, range_end
 from cpkit.health.checks import CHECKS, OF_OTHERS, Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.control_plane import ELECTED
 from cpkit.health.kubelets import misregistered
-from cpkit.health.quorum import join, leader
+from cpkit.health.quorum import leader
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import require_odd_control_plane
 from cpkit.layout.paths import POLICY_UNIT
@@ -46,10 +45,12 @@ from cpkit.operations.restore.checks import (
 )
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
-from cpkit.run import Confirm, Listener, Meter, Run, step_reporter
+from cpkit.runs.run import Confirm, Listener, Meter, Run, step_reporter
 from cpkit.snapshot.collect import ABORTING, RestoreFacts, collect, read_restore_facts
 from cpkit.snapshot.etcd import open_member
+from cpkit.snapshot.in_progress import RestoreInProgress, restore_in_progress
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.waiting import scaled
 
 PREPARE, RESTORE, ABORT = "Prepare the machines", "Restore etcd on all nodes", "Go back to the old data"

@@ -6,7 +6,6 @@ from typing import Any
 
 from cpkit.change.refusals import Refusal
 from cpkit.errors import CpkitError
-from cpkit.health.quorum import join
 from cpkit.health.remedies import MOVE_DUPLICATE
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.snapshot.adoption import read_kubeadm_config, undone_in
@@ -23,6 +22,7 @@ from cpkit.snapshot.drift import (
 from cpkit.snapshot.manifests import Manifests, parse_document, read_manifests
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import Connection, connect, fan_out, read_files
+from cpkit.text import join
 
 PATCH = "  For single nodes, put a kubeadm patch there and set kubeadm_upgrade_args: [--patches=DIRECTORY]"
 KEEP = f"To keep them, add them to: kubectl edit configmap kubeadm-config --namespace kube-system\n{PATCH}"

@@ -27,7 +27,6 @@ from cpkit.change.rolling import GATE_TIMEOUT, Pass, pending_nodes
 from cpkit.change.workloads import ClosedBudget, budgets_on
 from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
-from cpkit.health.quorum import join
 from cpkit.health.runtime import kept_runtimes, outdated_runtimes
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import ClusterSpec
@@ -44,6 +43,7 @@ from cpkit.operations.upgrade.refusals import (
 from cpkit.operations.upgrade.target import finalize_target, rollback_target, upgrade_chain, upgrade_target
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.versions import Version, version_table
 from cpkit.waiting import wait_for
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cpkit import ansible
 from cpkit.availability import Monitor
-from cpkit.change.backup import BackupOptions, take_backup
+from cpkit.backup.take import BackupOptions, take_backup
 from cpkit.change.binaries import fetch_for_upgrade
 from cpkit.change.components import Target, allowed_downgrade, running_versions
 from cpkit.change.frame import monitored, open_change
@@ -18,7 +18,6 @@ from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
 from cpkit.change.refusals import raise_refusals
 from cpkit.change.rolling import Halt, Turn, stop_after_node
-from cpkit.cluster_lock import require_unlocked
 from cpkit.errors import Refused
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import write_versions
@@ -35,7 +34,8 @@ from cpkit.operations.upgrade.plan import (
 )
 from cpkit.operations.upgrade.refusals import refuse_binaries
 from cpkit.operations.upgrade.target import inventory_versions
-from cpkit.run import Confirm, Listener
+from cpkit.runs.cluster_lock import require_unlocked
+from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 

@@ -20,8 +20,8 @@ from ansible.plugins.callback import CallbackBase
 
 # Ansible forks a worker for each task on each host. What lookups and actions need is imported once, here:
 # that takes ten times as long as the rest of a worker's work.
-import cpkit.cluster_lock
-import cpkit.pki.csr  # noqa: F401
+import cpkit.pki.csr
+import cpkit.runs.cluster_lock  # noqa: F401
 from cpkit.processes import die_with_parent
 
 # Each worker has a session of its own: one that starts just when Ansible is told to end would go on alone.

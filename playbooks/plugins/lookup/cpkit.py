@@ -61,7 +61,6 @@ from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
 from cpkit.binaries.fetch import image_targets, runtime_targets
-from cpkit.cluster_lock import lock_owner
 from cpkit.errors import CpkitError
 from cpkit.pki.authorities import Authorities
 from cpkit.pki.csr import request_paths
@@ -75,6 +74,7 @@ from cpkit.pki.leaves import (
     super_admin,
 )
 from cpkit.processes import read_secrets
+from cpkit.runs.cluster_lock import lock_owner
 from cpkit.versions import Version, version_table
 
 

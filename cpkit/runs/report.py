@@ -7,8 +7,8 @@ from itertools import groupby, pairwise
 from pathlib import Path
 
 from cpkit.errors import CpkitError, visible
-from cpkit.history import RunRecord
 from cpkit.paths import replace_file
+from cpkit.runs.history import RunRecord
 
 PAGE = "report.html"
 WIDTH, LEFT, RIGHT = 1100.0, 120.0, 20.0
@@ -187,7 +187,7 @@ def render_report(record: RunRecord) -> str:
     from jinja2 import Environment, PackageLoader
 
     environment = Environment(
-        loader=PackageLoader("cpkit", ""),
+        loader=PackageLoader("cpkit.runs", ""),
         autoescape=True,
         finalize=lambda value: visible(value) if isinstance(value, str) else value,
         trim_blocks=True,

@@ -45,14 +45,14 @@ from cpkit.backup.signature import public_half
 from cpkit.backup.store import Store, delete_backup, open_store, write_manifest
 from cpkit.backup.verify import Advance, Digest
 from cpkit.change.stopped import choose_stopped, open_copy, stopped_members
-from cpkit.cluster_lock import refuse_other_cluster
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdError, MemberClient
 from cpkit.inventory.cluster import Cluster, ExternalMember, Node
 from cpkit.inventory.edit import write_signer
 from cpkit.kube import read_from_any
 from cpkit.pki.authorities import BACKUP_KEY
-from cpkit.run import Listener, Meter, Step, explain_interrupt, open_run, step_reporter, user_and_host
+from cpkit.runs.cluster_lock import refuse_other_cluster
+from cpkit.runs.run import Listener, Meter, Step, explain_interrupt, open_run, step_reporter, user_and_host
 from cpkit.snapshot import etcd
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot

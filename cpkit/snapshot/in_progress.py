@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cpkit.errors import Refused
-from cpkit.health.quorum import join
 from cpkit.pki.ca_rotation import FILES, WORDS, Name
 from cpkit.snapshot.collect import RestoreFacts, RestoreMarker
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 Facts = Mapping[str, RestoreFacts]  # by node
 

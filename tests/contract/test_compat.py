@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cpkit import earlier
+from cpkit import compat
 from cpkit.cli.app import app
 from cpkit.errors import Exit, UsageError
 from cpkit.inventory.load import load_inventory
@@ -32,7 +32,7 @@ EXAMPLE = Path(__file__).parents[2] / "inventories" / "example"
     ],
 )
 def test_earlier_names_are_turned_into_those_of_today(given: str, today: str) -> None:
-    assert earlier.translate(given.split()) == today.split()
+    assert compat.translate(given.split()) == today.split()
 
 
 def test_an_earlier_option_works(tmp_path: Path) -> None:
@@ -59,10 +59,10 @@ def test_variables_of_schedules_are_accepted_with_a_warning(tmp_path: Path, caps
     (tmp_path / "hosts.yml").write_text((EXAMPLE / "hosts.yml").read_text())
     (tmp_path / "group_vars").mkdir()
     settings = (EXAMPLE / "group_vars/all.yml").read_text()
-    lines = "".join(f"{name}: ''\n" for name in earlier.VARIABLES)
+    lines = "".join(f"{name}: ''\n" for name in compat.VARIABLES)
     (tmp_path / "group_vars/all.yml").write_text(f"{settings}\n{lines}")
-    assert len(earlier.VARIABLES) == 9
+    assert len(compat.VARIABLES) == 9
     load_inventory(tmp_path)
     load_inventory(tmp_path)
     warnings = capsys.readouterr().err
-    assert [warnings.count(f"{name} is ignored") for name in earlier.VARIABLES] == [1] * 9
+    assert [warnings.count(f"{name} is ignored") for name in compat.VARIABLES] == [1] * 9

@@ -1,17 +1,15 @@
 """How far a bootstrap has come, and whether the cluster has the inventory's nodes."""
 
-from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from cpkit.change.components import component_on_node, emulated_minor
-from cpkit.change.kubelets import runs_pods
 from cpkit.errors import Refused
 from cpkit.health.kubelets import kubelet_units
-from cpkit.health.quorum import join, refuse_moved_members
+from cpkit.health.quorum import refuse_moved_members
 from cpkit.layout.paths import UNITS
 from cpkit.pki.authorities import refuse_lost_etcd_data
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 
 
 @dataclass(frozen=True)
@@ -62,43 +60,6 @@ def _refuse_missing_members(snapshot: Snapshot) -> None:
             f"the cluster exists, and {', '.join(missing)} {'are' if len(missing) > 1 else 'is'} not a member of it",
             hint=f"Let {'them' if len(missing) > 1 else 'it'} join: cpkit node add {' '.join(missing)}",
         )
-
-
-def refuse_taken_names(snapshot: Snapshot, names: Collection[str]) -> None:
-    """Refuse to give a machine the name of a Node that is another machine."""
-    known = snapshot.kube_nodes or {}
-    for name in names:
-        if name in known and (name not in snapshot.nodes or (known[name].ready and not runs_pods(snapshot, name))):
-            gone = "" if known[name].ready else f" or, if that machine is gone for good: kubectl delete node {name}"
-            hint = (
-                f"Choose another name{gone}\n"
-                "  If it is this machine, and has just stopped, run the same command again in a minute."
-            )
-            raise Refused(f"the cluster has a Node {name} already, which is another machine", hint=hint)
-
-
-def refuse_workers_alone(snapshot: Snapshot) -> None:
-    """Refuse workers of a control plane without kubelets: that has no DNS and gives them no rights."""
-    if alone := sorted(snapshot.control_plane.keys() - snapshot.kubelets.keys()):
-        raise Refused(
-            "the control plane was installed without kubelets, and workers need the DNS that runs there",
-            node=alone[0],
-            hint="Give it kubelets first: cpkit bootstrap --kubelets",
-        )
-
-
-def refuse_newer_kubelets(snapshot: Snapshot, names: Collection[str]) -> None:
-    """Refuse machines without a kubelet until an upgrade is finalized: theirs would be newer than what is emulated."""
-    emulated = emulated_minor(snapshot)
-    selected = {name: component_on_node(snapshot, name, "kubelet").selected for name in snapshot.kubelets}
-    waits = emulated and not {*selected.values()} <= {"", snapshot.plan.kubernetes}  # the others were not upgraded yet
-    for name in names:
-        if waits and not selected.get(name):
-            raise Refused(
-                f"its kubelet would be newer than Kubernetes {emulated}, which the API servers emulate",
-                node=name,
-                hint="First finalize the upgrade, or roll it back: cpkit upgrade finalize, cpkit upgrade rollback",
-            )
 
 
 def _missing_on_node(snapshot: Snapshot, name: str) -> tuple[str, ...]:

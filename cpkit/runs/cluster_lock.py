@@ -12,7 +12,7 @@ from cpkit import ansible
 from cpkit.errors import Locked, Refused
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.paths import state_dir
-from cpkit.run import open_run, user_and_host
+from cpkit.runs.run import open_run, user_and_host
 from cpkit.ssh import Connection, connect, fan_out
 
 

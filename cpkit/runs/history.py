@@ -12,7 +12,7 @@ from typing import Any
 
 from cpkit.errors import UsageError
 from cpkit.paths import state_dir
-from cpkit.run import is_running
+from cpkit.runs.run import is_running
 
 ENDS = {"done", "failed", "interrupted"}
 Event = Mapping[str, Any]
