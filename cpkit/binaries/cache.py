@@ -20,7 +20,7 @@ from cpkit.versions import ETCD_BINARIES, KUBERNETES_BINARIES, Version
 
 @dataclass(frozen=True, eq=False)
 class Product:
-    """Something released as a whole; each of its components is installed and upgraded on its own."""
+    """An upstream project that is released as a unit. Its components are installed and upgraded separately."""
 
     name: str
     title: str
@@ -35,15 +35,15 @@ KUBERNETES = Product("kubernetes", "Kubernetes", {name: (name,) for name in KUBE
 ETCD = Product("etcd", "etcd", {"etcd": ETCD_BINARIES})
 CONTAINERD = Product("containerd", "containerd", {"containerd": ("containerd", "containerd-shim-runc-v2", "ctr")})
 RUNC = Product("runc", "runc", {"runc": ("runc",)})
-# Those that cpkit's own Pod network needs, and those that the usual other ones expect on a node.
+# The plugins that flannel needs, plus those that other common CNI plugins expect on a node.
 CNI = Product("cni", "CNI plugins", {"cni": ("bandwidth", "bridge", "host-local", "loopback", "portmap", "ptp")})
 FLANNEL = Product("flannel", "flannel", {"flannel": ("flanneld",)})
 # Container images, as archives that `ctr images import` reads.
 COREDNS = Product("coredns", "CoreDNS", {"coredns": ("coredns.tar",)})
 PAUSE = Product("pause", "the pause image", {"pause": ("pause.tar",)})
 METRICS_SERVER = Product("metrics-server", "metrics-server", {"metrics-server": ("metrics-server.tar",)})
-AGNHOST = Product("agnhost", "agnhost", {"agnhost": ("agnhost.tar",)})  # for labs alone
-# Kubernetes' end-to-end tests, and the programs in the images that they run.
+AGNHOST = Product("agnhost", "agnhost", {"agnhost": ("agnhost.tar",)})  # only for labs
+# The Kubernetes e2e tests, and the binaries in their test images.
 CONFORMANCE = Product(
     "conformance",
     "the conformance suite",
@@ -54,7 +54,7 @@ PRODUCTS = (KUBERNETES, ETCD, CONTAINERD, RUNC, CNI, FLANNEL, COREDNS, PAUSE, ME
 
 @dataclass(frozen=True)
 class Target:
-    """One product in one version for one architecture."""
+    """A product at a specific version and architecture."""
 
     product: Product
     version: Version
@@ -70,7 +70,7 @@ class Target:
 
     @property
     def release_dir(self) -> str:
-        """The directory of its binaries on a mirror or in a bundle."""
+        """The directory that holds the target's binaries on a mirror or in a bundle."""
         if self.product is KUBERNETES:
             return f"release/v{self.version}/bin/linux/{self.arch}"
         return f"{self.folder}/linux/{self.arch}"
@@ -80,12 +80,12 @@ class Target:
 
 
 OWN_IMAGES = "images"
-_IN_FILES, _IN_IMAGES = str.maketrans("/:", "+="), str.maketrans("+=", "/:")  # no image has + or = in its name
+_IN_FILES, _IN_IMAGES = str.maketrans("/:", "+="), str.maketrans("+=", "/:")  # image names never contain + or =
 
 
 @dataclass(frozen=True)
 class OwnImage(Target):
-    """An image that a user has named. Its product's title is that name, and says all there is of a version."""
+    """An image that the user listed. The product's title is the image reference, which includes the version."""
 
     @property
     def folder(self) -> str:
@@ -97,7 +97,7 @@ class OwnImage(Target):
 
 @cache
 def own_image(name: str, arch: str) -> OwnImage:
-    """The target of an image, given its whole name."""
+    """Return the target for a fully qualified image reference."""
     product = Product("image", name, {OWN_IMAGES: (f"{name.translate(_IN_FILES)}.tar",)})
     return OwnImage(product, Version(0, 0, 0), arch)
 
@@ -114,11 +114,11 @@ class Binary:
     size: int
 
 
-ARCHITECTURES = {"x86_64": "amd64", "amd64": "amd64", "aarch64": "arm64", "arm64": "arm64"}  # uname's, and Go's
+ARCHITECTURES = {"x86_64": "amd64", "amd64": "amd64", "aarch64": "arm64", "arm64": "arm64"}  # uname -m -> GOARCH
 
 
 def host_arch() -> str:
-    """This machine's architecture, as Go names it."""
+    """Return this machine's architecture as a GOARCH value."""
     machine = platform.machine().lower()
     arch = ARCHITECTURES.get(machine)
     if arch is None:
@@ -128,7 +128,7 @@ def host_arch() -> str:
 
 @dataclass(frozen=True)
 class Origin:
-    """Where binaries came from; `build` has what is needed to repeat a build."""
+    """Where binaries came from. `build` has the details needed to reproduce a build."""
 
     kind: str  # release, mirror or build
     place: str
@@ -137,7 +137,7 @@ class Origin:
 
 @dataclass(frozen=True)
 class Entry:
-    """A target in the cache, as its record describes it."""
+    """A cached target, as described by its record."""
 
     target: Target
     directory: Path
@@ -172,7 +172,7 @@ def sha256_of(path: Path) -> str:
 
 
 def link(source: Path, target: Path) -> None:
-    """Hard-link a file; copy it where the file system has no hard links."""
+    """Hard-link a file, or copy it if the file system does not support hard links."""
     try:
         target.hardlink_to(source)
     except OSError:
@@ -185,7 +185,7 @@ RECORD_SCHEMA = 1
 
 @dataclass(frozen=True)
 class Cache:
-    """Binaries by product, version and architecture. An entry is written by one rename, and never changed."""
+    """Binaries by product, version and architecture. An entry is created by an atomic rename and never modified."""
 
     root: Path
 
@@ -197,7 +197,7 @@ class Cache:
         return self.root / target.folder / f"linux-{target.arch}"
 
     def workspace(self, target: Target) -> Path:
-        """Partial downloads and build logs, kept until a fetch succeeds. Use it under the lock."""
+        """Return the directory for partial downloads and build logs, kept until a fetch succeeds. Hold the lock."""
         path = self.root / "work" / target.key
         path.mkdir(parents=True, exist_ok=True)
         return path
@@ -218,7 +218,7 @@ class Cache:
         return entry if record["schema"] == RECORD_SCHEMA and files.keys() == set(target.product.binaries) else None
 
     def lookup(self, target: Target) -> Entry | None:
-        """Return the entry if its files are unchanged; hash them only when a size or time differs."""
+        """Return the entry if its files are unchanged. They are hashed only if a size or mtime differs."""
         entry = self.read(target)
         if entry is None:
             return None
@@ -229,7 +229,7 @@ class Cache:
         return entry if unchanged or not self.verify(target) else None
 
     def verify(self, target: Target) -> tuple[str, ...]:
-        """Hash every file; return what differs from the record."""
+        """Hash every file and return the differences from the record."""
         entry = self.read(target)
         if entry is None:
             return (f"{RECORD} is missing or damaged",)
@@ -247,20 +247,20 @@ class Cache:
             shutil.rmtree(self.directory(target), ignore_errors=True)
 
     def targets(self) -> tuple[Target, ...]:
-        """Every target with a directory in the cache."""
-        found = [
+        """Return every target that has a directory in the cache."""
+        targets = [
             Target(product, Version.parse(path.parent.name), path.name.removeprefix("linux-"))
             for product in PRODUCTS
             for path in (self.root / product.name).glob("v[0-9]*.[0-9]*.[0-9]*/linux-*")
         ]
-        found += [
+        targets += [
             own_image(path.parent.name.translate(_IN_IMAGES), path.name.removeprefix("linux-"))
             for path in sorted((self.root / OWN_IMAGES).glob("*/linux-*"))
         ]
-        return tuple(sorted(found, key=lambda target: (target.product.name, target.version, target.arch)))
+        return tuple(sorted(targets, key=lambda target: (target.product.name, target.version, target.arch)))
 
     def admit(self, target: Target, staging: Path, origin: Origin) -> Entry:
-        """Record the verified binaries in `staging` and make them the entry. Use it under the lock."""
+        """Record the verified binaries in `staging` and move them into the cache. The caller holds the lock."""
         files = []
         for name in target.product.binaries:
             path = staging / name
@@ -270,7 +270,7 @@ class Cache:
         fetched = datetime.now(UTC).replace(microsecond=0)
         record = {"schema": RECORD_SCHEMA, "files": files, "origin": asdict(origin), "fetched": fetched.isoformat()}
         (staging / RECORD).write_text(json.dumps(record, indent=2) + "\n")
-        for path in staging.iterdir():  # after a power cut, a record without its binaries must not remain
+        for path in staging.iterdir():  # a power loss must not leave a record without its binaries
             with path.open("rb") as handle:
                 os.fsync(handle.fileno())
         directory = self.directory(target)
@@ -293,7 +293,7 @@ def _size_and_time(path: Path) -> tuple[int, int]:
 
 
 class Files(Protocol):
-    """Files with the release site's layout, or a repository of a registry below its `/v2/REPOSITORY`."""
+    """A source of files: a tree with the release site's layout, or a registry's `/v2/REPOSITORY`."""
 
     def read(self, path: str) -> str:
         """Read a small text file."""
@@ -303,17 +303,17 @@ class Files(Protocol):
 
 
 class Progress(Protocol):
-    """Shows what a fetch is doing."""
+    """Reports the progress of a fetch."""
 
     def say(self, text: str) -> None:
-        """Show a line and keep it."""
+        """Print a permanent line."""
 
     def status(self, text: str) -> None:
-        """Show what is happening now; the next call replaces it."""
+        """Show a status line, which the next call replaces."""
 
 
 class Silent:
-    """Shows nothing."""
+    """Discards all progress output."""
 
     def say(self, text: str) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Fetch binaries: from the cache, a mirror or bundle, the release site, or by a build from Go modules."""
+"""Fetch binaries from the cache, a mirror, a bundle or the release site, or build them from Go modules."""
 
 import lzma
 import re
@@ -40,6 +40,7 @@ from cpkit.binaries.cache import (
 from cpkit.binaries.images import Image, image_of, pull
 from cpkit.binaries.web import (
     SOURCE_HINT,
+    Forbidden,
     NotThere,
     SiteUnreachable,
     open_registry,
@@ -57,7 +58,7 @@ TAR_SUFFIXES = {".tar": "w", ".tar.gz": "w:gz", ".tgz": "w:gz", ".tar.xz": "w:xz
 
 @dataclass(frozen=True)
 class Registries:
-    """What registries need that are not open to all, each by its host."""
+    """CA certificates and credentials for private registries, keyed by host."""
 
     cas: Mapping[str, str] = field(default_factory=dict)
     logins: Mapping[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
@@ -69,16 +70,16 @@ CONTROL_PLANE_ONLY = frozenset({ETCD, COREDNS, METRICS_SERVER})  # workers never
 
 @dataclass(frozen=True)
 class Release:
-    """Where a project on GitHub publishes its binaries; the names may have {version} and {arch} in them."""
+    """Where a GitHub project publishes its binaries. File names may contain {version} and {arch}."""
 
     project: str
-    file: str  # an archive, or the one program itself
+    file: str  # an archive, or the binary itself
     sums: str
-    folder: str = ""  # of the programs in the archive
+    directory: str = ""  # location of the binaries in the archive
 
 
 _ETCD = "etcd-v{version}-linux-{arch}"
-_CONTAINERD = "containerd-static-{version}-linux-{arch}.tar.gz"  # the other one needs a newer glibc than RHEL 9 has
+_CONTAINERD = "containerd-static-{version}-linux-{arch}.tar.gz"  # the dynamic build needs a newer glibc than RHEL 9's
 _CNI = "cni-plugins-linux-{arch}-v{version}.tgz"
 RELEASES = {
     ETCD: Release("etcd-io/etcd", f"{_ETCD}.tar.gz", "SHA256SUMS", _ETCD),
@@ -89,19 +90,19 @@ RELEASES = {
 
 
 def runtime_targets(kubernetes: Version, arch: str = "") -> tuple[Target, ...]:
-    """The container runtime that goes with a version of Kubernetes."""
+    """Return the container runtime that matches a Kubernetes version."""
     arch, table = arch or host_arch(), version_table()
     containerd = table.minor(kubernetes).containerd
     return Target(CONTAINERD, containerd, arch), Target(RUNC, table.runc, arch), Target(CNI, table.cni, arch)
 
 
 def image_targets(names: Iterable[str], arch: str = "") -> tuple[Target, ...]:
-    """The images that a user has named."""
+    """Return the targets for images that the user listed."""
     return tuple(own_image(str(Image.parse(name)), arch or host_arch()) for name in names)
 
 
 def cluster_targets(kubernetes: Version, etcd: Version, arch: str = "") -> tuple[Target, ...]:
-    """What the nodes of a cluster need beside a runtime."""
+    """Return what a cluster's nodes need, apart from the container runtime."""
     arch, table = arch or host_arch(), version_table()
     return (
         Target(KUBERNETES, kubernetes, arch),
@@ -114,7 +115,7 @@ def cluster_targets(kubernetes: Version, etcd: Version, arch: str = "") -> tuple
 
 @dataclass(frozen=True)
 class Extras:
-    """What an inventory asks for beside the parts of every cluster."""
+    """The optional components that an inventory enables."""
 
     runtime: bool = True
     metrics: bool = False
@@ -123,7 +124,7 @@ class Extras:
 
 
 def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str = "") -> tuple[Target, ...]:
-    """All that the nodes of a cluster need."""
+    """Return everything that a cluster's nodes need."""
     return (
         *(
             target
@@ -139,12 +140,12 @@ def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str =
 def ensure(
     kubernetes: Version, etcd: Version, *, source: str = "auto", progress: Progress | None = None
 ) -> dict[str, Binary]:
-    """Return the verified binaries of a cluster by name; fetch or build those that the cache lacks."""
+    """Return a cluster's verified binaries by name, fetching or building those that are not cached."""
     return by_name(fetch(target, source=source, progress=progress) for target in cluster_targets(kubernetes, etcd))
 
 
 def cached(kubernetes: Version, etcd: Version) -> dict[str, Binary] | None:
-    """Return the binaries of Kubernetes and etcd if the cache has both."""
+    """Return the Kubernetes and etcd binaries if both are cached."""
     targets = Target(KUBERNETES, kubernetes, host_arch()), Target(ETCD, etcd, host_arch())
     entries = [Cache.default().lookup(target) for target in targets]
     return by_name(filter(None, entries)) if all(entries) else None
@@ -162,12 +163,12 @@ def fetch(
     cache: Cache | None = None,
     registries: Registries = OPEN,
 ) -> Entry:
-    """Return a target from the cache; fetch it first if need be. Safe beside other processes."""
+    """Return a target from the cache, fetching it first if necessary. Safe to call from concurrent processes."""
     cache, progress = cache or Cache.default(), progress or Silent()
     if entry := cache.lookup(target):
         return entry
     try:
-        with cache.lock(target, lambda: progress.say(f"Another cpkit is fetching {target}; waiting for it")):
+        with cache.lock(target, lambda: progress.say(f"Waiting for another cpkit process to fetch {target}")):
             if entry := cache.lookup(target):
                 return entry
             workspace = cache.workspace(target)
@@ -188,18 +189,18 @@ def fetch(
 
 
 def _download_or_build(workspace: Path, target: Target, tools: Path, progress: Progress) -> Origin:
-    """Put the target's binaries into workspace/staging; build them only if the release site never responds."""
-    if target.product is CONFORMANCE:  # it is published as archives of a gigabyte
+    """Put the target's binaries in workspace/staging. Build them if the site is unreachable, blocked or lacks them."""
+    if target.product is CONFORMANCE:  # upstream publishes it only in gigabyte-sized archives
         return build(target, _empty(workspace / "staging"), workspace, tools, progress)
     try:
         return from_release_site(target, workspace, progress)
-    except SiteUnreachable as error:
-        progress.say(f"{error.message}; building {target} from Go modules instead, which takes minutes")
+    except (SiteUnreachable, Forbidden, NotThere) as error:
+        progress.say(f"{error.message}; building {target} from Go modules instead, which takes several minutes")
         failure = error.message
     try:
         return build(target, _empty(workspace / "staging"), workspace, tools, progress)
     except CpkitError as error:
-        raise CpkitError(f"no source has {target}: {failure}; {error.message}", hint=error.hint) from error
+        raise CpkitError(f"cannot download or build {target}: {failure}; {error.message}", hint=error.hint) from error
 
 
 def _empty(directory: Path) -> Path:
@@ -209,14 +210,14 @@ def _empty(directory: Path) -> Path:
 
 
 def from_mirror(source: str, target: Target, workspace: Path, progress: Progress) -> Origin:
-    """Take binaries from a web server, a directory or a tar, all of which have the release site's layout."""
+    """Copy binaries from a web server, directory or tar archive that has the release site's layout."""
     staging = _empty(workspace / "staging")
     if source.startswith(("http://", "https://")):
         with open_website(source, workspace, progress) as site:
             copy_binaries(site, target, staging)
         return Origin("mirror", without_password(source))
     path = Path(source.removeprefix("file://")).expanduser()
-    if path.exists():  # or else it may be a mistyped URL, with a password
+    if path.exists():  # otherwise it may be a mistyped URL that contains a password
         progress.say(f"Copying {target} from {path}")
     if path.is_dir():
         copy_binaries(Directory(path, str(path)), target, staging)
@@ -225,9 +226,9 @@ def from_mirror(source: str, target: Target, workspace: Path, progress: Progress
             extract(path, Path(unpacked))
             copy_binaries(Directory(Path(unpacked), str(path)), target, staging)
     else:
-        what = "is neither a directory nor a tar" if path.exists() else "does not exist"
+        problem = "is neither a directory nor a tar archive" if path.exists() else "does not exist"
         raise UsageError(
-            f"source {source} {what}",
+            f"source {source} {problem}",
             hint="Pass auto, a mirror's URL or directory, or a bundle written by `cpkit artifacts export`.",
         )
     return Origin("mirror", str(path))
@@ -243,7 +244,7 @@ def from_registry(target: Target, workspace: Path, progress: Progress, registrie
 
 
 def from_release_site(target: Target, workspace: Path, progress: Progress) -> Origin:
-    """Download binaries from where their projects publish them."""
+    """Download binaries from the upstream project's release site."""
     if image_of(target):
         return from_registry(target, workspace, progress)
     staging = _empty(workspace / "staging")
@@ -252,25 +253,25 @@ def from_release_site(target: Target, workspace: Path, progress: Progress) -> Or
             copy_binaries(site, target, staging)
         return Origin("release", KUBERNETES_SITE)
     published = astuple(RELEASES[target.product])
-    project, file, sums, folder = (text.format(version=target.version, arch=target.arch) for text in published)
+    project, file, sums, directory = (text.format(version=target.version, arch=target.arch) for text in published)
     url, download = f"{GITHUB}/{project}/releases/download", workspace / "download"
     with open_website(f"{url}/v{target.version}", workspace, progress) as site:
         listed = re.search(rf"^([0-9a-f]{{64}}) [ *]{re.escape(file)}$", site.read(sums), re.MULTILINE)
         if listed is None:
             raise CpkitError(f"{sums} does not list {file}", hint="Check the version and the architecture.")
         site.copy(file, download, listed[1])
-    if folder:
+    if directory:
         extract(download, _empty(workspace / "unpacked"))
     for name in target.product.binaries:
-        program = workspace / "unpacked" / folder / name if folder else download
-        if not program.is_file():
+        binary = workspace / "unpacked" / directory / name if directory else download
+        if not binary.is_file():
             raise NotThere(f"{file} does not contain {name}", hint=SOURCE_HINT)
-        program.rename(staging / name)
+        binary.rename(staging / name)
     return Origin("release", url)
 
 
 def newest_patch(kubernetes: Version, source: str) -> Version | None:
-    """Ask the release site, or a mirror of it, for the newest patch of a minor; None where nobody says."""
+    """Ask the release site or a mirror for the newest patch of a minor version; return None if that fails."""
     url = KUBERNETES_SITE if source == "auto" else source
     if url.startswith(("http://", "https://")):
         with suppress(CpkitError), open_website(url, Path(), Silent()) as site:
@@ -279,32 +280,32 @@ def newest_patch(kubernetes: Version, source: str) -> Version | None:
 
 
 def copy_binaries(files: Files, target: Target, staging: Path) -> None:
-    """Copy and verify a target's binaries; those with the same content are copied once and linked."""
-    folder = target.release_dir
-    sums = {name: parse_checksum(files.read(f"{folder}/{name}.sha256"), name) for name in target.product.binaries}
+    """Copy and verify a target's binaries. Identical files are copied once and hard-linked."""
+    directory = target.release_dir
+    sums = {name: parse_checksum(files.read(f"{directory}/{name}.sha256"), name) for name in target.product.binaries}
     copied: dict[str, Path] = {}
     for name, sha256 in sums.items():
         if sha256 in copied:
             link(copied[sha256], staging / name)
         else:
-            files.copy(f"{folder}/{name}", staging / name, sha256)
+            files.copy(f"{directory}/{name}", staging / name, sha256)
             copied[sha256] = staging / name
 
 
 def parse_checksum(text: str, name: str) -> str:
-    """Read a `.sha256` file, bare or as sha256sum writes it."""
+    """Parse a `.sha256` file that holds either a bare checksum or sha256sum output."""
     match = re.match(r"\s*([0-9a-fA-F]{64})(\s|$)", text)
     if match is None:
         raise CpkitError(
-            f"{name}.sha256 does not contain a SHA-256 but {text[:40]!r}",
-            hint="It may be a login page or a proxy's error. Open the source in a browser.",
+            f"{name}.sha256 does not contain a SHA-256 checksum; it starts with {text[:40]!r}",
+            hint="This may be a login page or a proxy's error page. Open the source in a browser to check.",
         )
     return match[1].lower()
 
 
 @dataclass(frozen=True)
 class Directory:
-    """A directory, or an unpacked tar."""
+    """A local directory or an unpacked tar archive."""
 
     root: Path
     name: str
@@ -318,22 +319,23 @@ class Directory:
 
     def _existing(self, path: str) -> Path:
         if not (self.root / path).is_file():
-            held = [f"{each.parent.name} {each.name}" for each in sorted(self.root.glob("*/v*"))]
-            hint = f"It contains: {', '.join(held) or 'nothing'}. A new bundle: cpkit artifacts export --help"
+            contents = ", ".join(f"{entry.parent.name} {entry.name}" for entry in sorted(self.root.glob("*/v*")))
+            hint = f"It contains: {contents or 'nothing'}. To create a new bundle, see: cpkit artifacts export --help"
             raise NotThere(f"{self.name} does not contain {path}", hint=hint)
         return self.root / path
 
 
 def extract(archive: Path, target: Path) -> None:
-    """Unpack the contents of files, and nothing else: Debian 12 has Python 3.11.2, whose tarfile has no filters."""
+    """Unpack only file contents. tarfile's extraction filters are missing in Debian 12's Python 3.11.2."""
     written: dict[str, Path] = {}
     try:
         with tarfile.open(archive) as tar:
             for entry in tar:
                 path = (target / entry.name).resolve()
                 if not path.is_relative_to(target.resolve()):
-                    raise CpkitError(f"{archive} has {entry.name}, which is outside of it", hint="Export it again.")
-                if content := tar.extractfile(entry):  # of a link, that of the entry which it names
+                    text = f"{archive} contains {entry.name}, which points outside the archive"
+                    raise CpkitError(text, hint="Export the bundle again.")
+                if content := tar.extractfile(entry):  # for a link, this is the content of its target
                     path.parent.mkdir(parents=True, exist_ok=True)
                     if entry.islnk() and entry.linkname in written:
                         link(written[entry.linkname], path)
@@ -346,31 +348,32 @@ def extract(archive: Path, target: Path) -> None:
 
 
 def export(entries: Sequence[Entry], destination: Path, progress: Progress) -> None:
-    """Write entries as a bundle: a directory or a tar with the release site's layout."""
+    """Write entries as a bundle: a directory or tar archive with the release site's layout."""
     mode = next((mode for suffix, mode in TAR_SUFFIXES.items() if destination.name.endswith(suffix)), None)
     if mode is None or destination.is_dir():
         if destination.is_file():
-            raise UsageError(f"{destination} is a file", hint=f"Name a directory or a file: {', '.join(TAR_SUFFIXES)}.")
+            hint = f"Pass a directory, or a file name that ends in one of: {', '.join(TAR_SUFFIXES)}."
+            raise UsageError(f"{destination} is a file, but not a tar archive", hint=hint)
         _write_directory(entries, destination, progress)
         return
     destination.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=destination.parent, prefix=f".{destination.name}.") as folder:
-        _write_directory(entries, Path(folder) / "bundle", progress)
+    with tempfile.TemporaryDirectory(dir=destination.parent, prefix=f".{destination.name}.") as scratch:
+        _write_directory(entries, Path(scratch) / "bundle", progress)
         progress.say(f"Packing {destination.name}")
-        with tarfile.open(Path(folder) / "tar", mode) as tar:  # type: ignore[call-overload]
-            for path in sorted((Path(folder) / "bundle").iterdir()):
+        with tarfile.open(Path(scratch) / "tar", mode) as tar:  # type: ignore[call-overload]
+            for path in sorted((Path(scratch) / "bundle").iterdir()):
                 tar.add(path, path.name)
-        (Path(folder) / "tar").replace(destination)
+        (Path(scratch) / "tar").replace(destination)
 
 
 def _write_directory(entries: Sequence[Entry], root: Path, progress: Progress) -> None:
     for entry in entries:
         progress.say(f"Copying {entry.target}")
-        folder = root / entry.target.release_dir
-        folder.mkdir(parents=True, exist_ok=True)
+        directory = root / entry.target.release_dir
+        directory.mkdir(parents=True, exist_ok=True)
         copied: dict[str, Path] = {}
         for binary in entry.binaries:
-            path = folder / binary.name
+            path = directory / binary.name
             path.unlink(missing_ok=True)
             if binary.sha256 in copied:
                 link(copied[binary.sha256], path)
@@ -378,6 +381,6 @@ def _write_directory(entries: Sequence[Entry], root: Path, progress: Progress) -
                 shutil.copy(binary.path, path)
                 copied[binary.sha256] = path
                 if sha256_of(path) != binary.sha256:
-                    hint = "Run `cpkit artifacts verify --drop`, then this again."
+                    hint = "Run `cpkit artifacts verify --drop`, then run the same command again."
                     raise CpkitError(f"{binary.path} is damaged", hint=hint)
-            (folder / f"{binary.name}.sha256").write_text(f"{binary.sha256}  {binary.name}\n")
+            (directory / f"{binary.name}.sha256").write_text(f"{binary.sha256}  {binary.name}\n")

@@ -1,4 +1,4 @@
-"""Container images as archives that containerd imports: made from a program, or pulled from a registry."""
+"""Create image archives for containerd to import, either from a binary or by pulling from a registry."""
 
 import hashlib
 import io
@@ -24,14 +24,14 @@ _NAME = re.compile(
     r"(?P<repository>[a-z0-9][a-z0-9._-]*(?:/[a-z0-9][a-z0-9._-]*)*)"
     rf"(?::(?P<tag>[A-Za-z0-9_][A-Za-z0-9_.-]*))?(?:@(?P<digest>{DIGEST}))?"
 )
-LONGEST_NAME = 200  # characters; it becomes a part of the names of files
+LONGEST_NAME = 200  # characters; the name becomes part of file names
 HUB = "docker.io"
-OTHER_ARCH = "Build it for that architecture, too, or name another image."
+OTHER_ARCH = "Build the image for that architecture too, or use a different image."
 
 
 @dataclass(frozen=True)
 class Image:
-    """Where an image is published."""
+    """A fully qualified image reference."""
 
     registry: str
     repository: str
@@ -39,25 +39,25 @@ class Image:
 
     @classmethod
     def parse(cls, text: str) -> "Image":
-        """Complete a name as the kubelet does; ValueError if it is none."""
-        found = _NAME.fullmatch(text) if len(text) <= LONGEST_NAME else None
-        if found is None:
-            raise ValueError(f"{text[:LONGEST_NAME]!r} is not the name of an image, as registry.example.org/app:1.2")
-        registry, repository = found["registry"] or HUB, found["repository"]
+        """Apply the kubelet's defaults to an image reference; raise ValueError if it is invalid."""
+        match = _NAME.fullmatch(text) if len(text) <= LONGEST_NAME else None
+        if match is None:
+            raise ValueError(f"{text[:LONGEST_NAME]!r} is not a valid image name, such as registry.example.org/app:1.2")
+        registry, repository = match["registry"] or HUB, match["repository"]
         official = "library/" if registry == HUB and "/" not in repository else ""
-        return cls(registry, f"{official}{repository}", found["digest"] or found["tag"] or "latest")
+        return cls(registry, f"{official}{repository}", match["digest"] or match["tag"] or "latest")
 
     def __str__(self) -> str:
         return f"{self.registry}/{self.repository}{'@' if ':' in self.tag else ':'}{self.tag}"
 
 
 def server_of(registry: str) -> str:
-    """The host that answers for a registry."""
+    """Return the host that serves a registry's API."""
     return f"registry-1.{HUB}" if registry == HUB else registry
 
 
 def image_of(target: Target) -> Image | None:
-    """The image that a target is, or is a part of; None for what is not published as one."""
+    """Return the image in which a target is published, or None if it is not published as an image."""
     if isinstance(target, OwnImage):
         return Image.parse(target.product.title)
     version = target.version
@@ -70,13 +70,13 @@ def image_of(target: Target) -> Image | None:
     }.get(target.product)
 
 
-def write_image(program: Path, image: Image, arch: str, archive: Path) -> None:
-    """Make an image of one static program."""
+def write_image(binary: Path, image: Image, arch: str, archive: Path) -> None:
+    """Create an image that contains a single static binary."""
     layer = archive.with_suffix(".layer")
     with tarfile.open(layer, "w") as tar:
-        entry = tarfile.TarInfo(program.name)  # without the times and owners of this machine
-        entry.size, entry.mode = program.stat().st_size, 0o755
-        with program.open("rb") as content:
+        entry = tarfile.TarInfo(binary.name)  # omits this machine's timestamps and owners
+        entry.size, entry.mode = binary.stat().st_size, 0o755
+        with binary.open("rb") as content:
             tar.addfile(entry, content)
     with layer.open("rb") as content:
         digest = hashlib.file_digest(content, "sha256").hexdigest()
@@ -84,7 +84,7 @@ def write_image(program: Path, image: Image, arch: str, archive: Path) -> None:
         {
             "architecture": arch,
             "os": "linux",
-            "config": {"Entrypoint": [f"/{program.name}"]},
+            "config": {"Entrypoint": [f"/{binary.name}"]},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
         }
     )
@@ -107,7 +107,7 @@ def write_image(program: Path, image: Image, arch: str, archive: Path) -> None:
 
 
 def write_archive(image: Image, manifest: bytes, blobs: Mapping[str, bytes | Path], archive: Path) -> None:
-    """Write an OCI archive, which names its image as `ctr images import` expects it."""
+    """Write an OCI archive, annotated with the image name that `ctr images import` expects."""
     named = _descriptor(manifest, json.loads(manifest).get("mediaType", MANIFESTS[0])) | {
         "annotations": {"io.containerd.image.name": str(image), "org.opencontainers.image.ref.name": image.tag}
     }
@@ -134,7 +134,7 @@ def _descriptor(content: bytes, kind: str) -> dict[str, Any]:
 
 
 def pull(registry: Files, image: Image, target: Target, staging: Path) -> None:
-    """Pull an image, and keep its archive or the one program of it that is wanted."""
+    """Pull an image, and keep either its archive or the one binary that the target needs."""
     try:
         manifest = _read_manifest(registry, image, image.tag)
         if index := json.loads(manifest).get("manifests"):
@@ -143,9 +143,9 @@ def pull(registry: Files, image: Image, target: Target, staging: Path) -> None:
         config, *layers = (_copy_blob(registry, blob["digest"], staging) for blob in (body["config"], *body["layers"]))
         arch = json.loads(config.read_bytes())["architecture"]
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise CpkitError(f"{image} is no container image: {error!r}", hint="Check its name.") from error
+        raise CpkitError(f"{image} is not a container image: {error!r}", hint="Check the image name.") from error
     if arch != target.arch:
-        raise CpkitError(f"{image} is for {arch}, and is needed for {target.arch}", hint=OTHER_ARCH)
+        raise CpkitError(f"{image} is built for {arch}, but {target.arch} is required", hint=OTHER_ARCH)
     (name,) = target.product.binaries
     if name.endswith(".tar"):
         write_archive(image, manifest, {blob.name: blob for blob in (config, *layers)}, staging / name)
@@ -163,17 +163,17 @@ def _read_manifest(registry: Files, image: Image, tag: str) -> bytes:
 
 
 def _copy_blob(registry: Files, digest: str, staging: Path) -> Path:
-    if not re.fullmatch(DIGEST, digest):  # it names a file here
-        raise ValueError(f"{digest[:80]} is no SHA-256")
+    if not re.fullmatch(DIGEST, digest):  # it is used as a file name
+        raise ValueError(f"{digest[:80]} is not a SHA-256 digest")
     path = staging / digest.removeprefix("sha256:")
     registry.copy(f"blobs/{digest}", path, path.name)
     return path
 
 
 def _for_platform(index: list[dict[str, Any]], arch: str, image: Image) -> str:
-    for each in index:
-        if each.get("platform", {}).get("architecture") == arch and each["platform"].get("os") == "linux":
-            return str(each["digest"])
+    for manifest in index:
+        if manifest.get("platform", {}).get("architecture") == arch and manifest["platform"].get("os") == "linux":
+            return str(manifest["digest"])
     raise CpkitError(f"{image} is not published for linux/{arch}", hint=OTHER_ARCH)
 
 

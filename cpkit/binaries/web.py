@@ -1,4 +1,4 @@
-"""Download from release sites, mirrors and registries, and retry the requests that fail."""
+"""Download from release sites, mirrors and registries, and retry failed requests."""
 
 import re
 import ssl
@@ -21,18 +21,22 @@ from cpkit.errors import CpkitError
 T = TypeVar("T")
 
 TIMEOUT = httpx.Timeout(20.0, connect=10.0)
-OPTIONAL_TIMEOUT = 3.0  # seconds for a request that a command can do without
+OPTIONAL_TIMEOUT = 3.0  # seconds for a request whose result is optional
 ATTEMPTS = 5
-OFFLINE_ATTEMPTS = 3  # while no connection can be made at all, so that an offline machine finds out quickly
+OFFLINE_ATTEMPTS = 3  # if no connection has succeeded yet, so that an offline machine fails quickly
 FIRST_DELAY, LONGEST_DELAY = 1.0, 60.0  # seconds between attempts; the delay doubles each time
-LONGEST_TEXT = 4 << 20  # bytes of a list of checksums or a manifest, as registries have it
+LONGEST_TEXT = 4 << 20  # bytes in a checksum list or a manifest; registries use the same limit
 SOURCE_HINT = "Use a mirror or an exported bundle: --source, or artifacts_source in the inventory."
 CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout)
 NETWORK_ERRORS = (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError, httpx.ProxyError)
 
 
 class NotThere(CpkitError):
-    """A source does not have a file."""
+    """The source does not have the requested file."""
+
+
+class Forbidden(CpkitError):
+    """The site, or a proxy in front of it, denies access."""
 
 
 class Tampered(CpkitError):
@@ -40,18 +44,18 @@ class Tampered(CpkitError):
 
 
 class SiteUnreachable(CpkitError):
-    """A site has not sent a single HTTP response, despite retries."""
+    """The site never sent an HTTP response, despite retries."""
 
 
 def require_checksum(path: Path, sha256: str, source: str) -> None:
     """Delete a file and raise Tampered unless it has this checksum."""
-    found, size = sha256_of(path), path.stat().st_size
-    if found != sha256:
+    actual, size = sha256_of(path), path.stat().st_size
+    if actual != sha256:
         path.unlink()
         raise Tampered(
-            f"{source} has the wrong checksum: {found} ({size} bytes), published is {sha256}",
-            hint="It is truncated or was changed. Nothing was cached. Synchronise or export it again, "
-            "or name another --source.",
+            f"{source} has the wrong checksum: expected {sha256}, got {actual} ({size} bytes)",
+            hint="The file is truncated or was modified, and was not cached. Sync the mirror or export the bundle "
+            "again, or use a different --source.",
         )
 
 
@@ -67,7 +71,7 @@ class Website:
     client: httpx.Client
     workspace: Path
     progress: Progress
-    responded: bool = False  # to any request so far, with any status
+    responded: bool = False  # whether any request so far got a response, with any status
 
     def __post_init__(self) -> None:
         self.client.event_hooks["response"].append(self._note_response)
@@ -80,7 +84,7 @@ class Website:
         return self.retry(url, lambda: self._read(url, TIMEOUT))
 
     def read_once(self, path: str) -> str:
-        """Read a file that is not worth waiting for."""
+        """Read an optional file, with a short timeout and no retries."""
         url = f"{self.url}/{path}"
         return self.retry(url, lambda: self._read(url, OPTIONAL_TIMEOUT), attempts=1)
 
@@ -92,7 +96,7 @@ class Website:
         part.rename(target)
 
     def retry(self, url: str, request: Callable[[], T], attempts: int = ATTEMPTS) -> T:
-        """Make a request, and repeat it with exponential backoff while its failure may be temporary."""
+        """Make a request, and retry temporary failures with exponential backoff."""
         attempt = 1
         while True:
             try:
@@ -124,7 +128,7 @@ class Website:
         headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={start}-"} if start else {})
         with self.client.stream("GET", url, headers=headers) as response:
             if response.status_code == httpx.codes.REQUESTED_RANGE_NOT_SATISFIABLE:
-                return  # it was complete
+                return  # the partial file is already complete
             response.raise_for_status()
             done = start if response.status_code == httpx.codes.PARTIAL_CONTENT else 0
             total = done + int(response.headers.get("Content-Length", 0))
@@ -162,12 +166,12 @@ def open_registry(
                 response.raise_for_status()
             return str(response.headers.get("WWW-Authenticate", ""))
 
-        refused = site.retry(url, ask_for_challenge)
-        challenge = dict(re.findall(r'(\w+)="([^"]*)"', refused))
-        if refused.lower().startswith("bearer") and (realm := challenge.get("realm", "")).startswith("https://"):
-            wanted = {"service": challenge.get("service", ""), "scope": f"repository:{image.repository}:pull"}
-            given = site.retry(realm, lambda: client.get(realm, params=wanted, auth=auth).raise_for_status().json())
-            client.headers["Authorization"] = f"Bearer {given.get('token') or given.get('access_token')}"
+        header = site.retry(url, ask_for_challenge)
+        challenge = dict(re.findall(r'(\w+)="([^"]*)"', header))
+        if header.lower().startswith("bearer") and (realm := challenge.get("realm", "")).startswith("https://"):
+            params = {"service": challenge.get("service", ""), "scope": f"repository:{image.repository}:pull"}
+            grant = site.retry(realm, lambda: client.get(realm, params=params, auth=auth).raise_for_status().json())
+            client.headers["Authorization"] = f"Bearer {grant.get('token') or grant.get('access_token')}"
         elif auth:
             client.auth = auth
         yield site
@@ -189,7 +193,7 @@ def _is_untrusted_certificate(error: Exception) -> bool:
 
 
 def _retry_after(error: Exception) -> float:
-    """The seconds that a response's Retry-After header asks for, as a number or a date; 0 without a valid one."""
+    """Return the delay in seconds from a Retry-After header (a number or a date), or 0 if it has no valid one."""
     text = error.response.headers.get("Retry-After", "") if isinstance(error, httpx.HTTPStatusError) else ""
     if text.isdecimal():
         return float(text)
@@ -205,14 +209,14 @@ def _explain(url: str, error: Exception, *, responded: bool) -> CpkitError:
         kind = NotThere if code in (httpx.codes.NOT_FOUND, httpx.codes.GONE) else CpkitError
         hint = f"Check the version and the architecture. {SOURCE_HINT}"
         if code == httpx.codes.UNAUTHORIZED:
-            hint = "Check its name and the login; that of a registry is in containerd_registry_logins."
+            hint = "Check the name and the credentials. Registry credentials are set in containerd_registry_logins."
         elif code == httpx.codes.FORBIDDEN:
-            hint = f"The site or a proxy denies access. {SOURCE_HINT}"
+            kind, hint = Forbidden, f"The site or a proxy denies access. {SOURCE_HINT}"
         elif _is_temporary(error):
             hint = f"The site is busy or down. Run the same command again later. {SOURCE_HINT}"
         return kind(f"{shown}: {code} {error.response.reason_phrase}", hint=hint)
     if _is_untrusted_certificate(error):
-        hint = "Set SSL_CERT_FILE to a CA bundle that trusts it; for a private registry, containerd_registry_cas."
+        hint = "Set SSL_CERT_FILE to a CA bundle that trusts it, or containerd_registry_cas for a private registry."
         return CpkitError(f"{shown}: the server's certificate is not trusted ({reason})", hint=f"{hint} {SOURCE_HINT}")
     if isinstance(error, NETWORK_ERRORS) and (isinstance(error, CONNECT_ERRORS) or not responded):
         kind = CpkitError if responded else SiteUnreachable

@@ -62,7 +62,7 @@ def fetch(
     """Download binaries into the cache and verify their checksums.
 
     By default, binaries come from the upstream release site. Failed requests are retried, and interrupted downloads
-    resume. cpkit builds the binaries from Go modules only if the site never responds.
+    resume. cpkit builds the binaries from Go modules only if the site is unreachable or returns 403 or 404.
     """
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     lines = (

@@ -1,4 +1,4 @@
-"""Failed requests are retried, and binaries are built only if their release site never responds."""
+"""Failed requests are retried. Binaries are built only if their release site is unreachable, blocked or lacks them."""
 
 import hashlib
 import json
@@ -110,16 +110,30 @@ def test_retry_after_is_honored_up_to_a_minute(site, delays, header, delay):
         (CHECKSUM, [503] * 9, 5),
         (CHECKSUM, [429] + [RESET] * 9, 5),
         (BINARY, [RESET] * 9, 5),
-        (CHECKSUM, [403], 1),
-        (CHECKSUM, [404], 1),
     ],
 )
-def test_a_site_that_has_responded_fails_without_a_build(site, path, faults, requests):
+def test_a_site_that_is_busy_or_down_fails_without_a_build(site, path, faults, requests):
     site.faults[path] = [*faults]
     with pytest.raises(CpkitError, match=path) as failure:
         fetch(KUBE)
     assert "--source" in failure.value.hint
     assert site.requests[path] == requests
+    assert Cache.default().read(KUBE) is None
+
+
+@pytest.mark.parametrize("path", [CHECKSUM, BINARY], ids=["checksum", "binary"])
+@pytest.mark.parametrize("status", [403, 404, 410])
+def test_a_blocked_or_missing_file_is_built_without_retries(site, delays, path, status):
+    site.faults[path] = [status]
+    assert fetch(KUBE).origin.kind == "build"
+    assert delays == []
+
+
+@pytest.mark.parametrize("status", [403, 404])
+def test_a_mirror_that_blocks_or_lacks_a_file_starts_no_build(site, status):
+    site.faults[CHECKSUM] = [status]
+    with pytest.raises(CpkitError, match=str(status)):
+        fetch(KUBE, source=site.url)
     assert Cache.default().read(KUBE) is None
 
 

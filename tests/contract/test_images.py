@@ -124,7 +124,7 @@ def test_an_image_of_another_architecture_is_refused_also_without_an_index(tmp_p
         publish(site, b"layer", arch="arm64")
         (manifest,) = (body for path, body in site.files.items() if path.startswith(f"{MANIFESTS_PATH}/sha256"))
         site.files[f"{MANIFESTS_PATH}/v1"] = manifest
-        with pytest.raises(CpkitError, match="is for arm64, and is needed for amd64"):
+        with pytest.raises(CpkitError, match="is built for arm64, but amd64 is required"):
             pull_image(site, DNS, tmp_path)
 
 
@@ -132,7 +132,10 @@ def test_an_image_of_another_architecture_is_refused_also_without_an_index(tmp_p
     "answer", [b"<html>", b"[]", b"{}", b'{"config": {"digest": "sha256:../../outside"}, "layers": []}']
 )
 def test_an_answer_that_is_no_image_is_refused(tmp_path: Path, answer: bytes) -> None:
-    with serve(Site({f"{MANIFESTS_PATH}/v1": answer})) as site, pytest.raises(CpkitError, match="no container image"):
+    with (
+        serve(Site({f"{MANIFESTS_PATH}/v1": answer})) as site,
+        pytest.raises(CpkitError, match="not a container image"),
+    ):
         pull_image(site, DNS, tmp_path)
 
 
@@ -152,5 +155,5 @@ def test_names_are_completed_as_the_kubelet_does(name: str, whole: str) -> None:
 
 @pytest.mark.parametrize("name", ["", "App", "a b", "a/../b", "https://example.org/app", "app:%i", "a" * 201, "app\n"])
 def test_what_is_no_name_of_an_image_is_refused(name: str) -> None:
-    with pytest.raises(ValueError, match="is not the name of an image"):
+    with pytest.raises(ValueError, match="is not a valid image name"):
         Image.parse(name)

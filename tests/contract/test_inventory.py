@@ -135,7 +135,7 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         (f"{LOGIN}\nkube_apiserver_extra_args: {{oidc-client-id: a}}", 3, "exclude each other"),
         (f"{LOGIN}\nkube_apiserver_earlier_issuers: ['https://a.example']", 3, "https://a.example is an issuer twice"),
         ("kube_apiserver_earlier_keys: [sa.pub]", 3, "must be the text of a public key"),
-        ("containerd_images: [App]", 3, "is not the name of an image"),
+        ("containerd_images: [App]", 3, "is not a valid image name"),
         ("containerd_registry_cas: {example.org: ca.crt}", 3, "must be the text of a CA's certificate"),
         ("containerd_registry_logins: {example.org: {user: me}}", 3, "must have a username"),
         ("containerd_http_proxy: proxy:3128", 3, "as http://proxy.example.org:3128"),
