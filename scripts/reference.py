@@ -16,7 +16,7 @@ from cpkit.health import checks, preflight
 from cpkit.inventory import template
 from cpkit.inventory.spec import OF_NEW_CLUSTERS, ClusterSpec, variables_schema
 from cpkit.operator import metrics as operator_metrics
-from cpkit.output import health as health_output
+from cpkit.output import metrics as health_metrics
 from tests.unit.health_snapshots import captured
 
 ROOT = Path(__file__).parents[1]
@@ -222,7 +222,7 @@ def metrics_page() -> Blocks:
     samples = _sample_metrics()
     yield "## Health metrics"
     yield "`cpkit health -o prometheus` prints these metrics. The operator's leader also serves them."
-    yield _metrics_table(health_output.HELP, samples)
+    yield _metrics_table(health_metrics.HELP, samples)
     yield "## Operator metrics"
     yield "[The operator](../operator.md#monitor-the-operator) serves these metrics on port 8080 at `/metrics`."
     yield _metrics_table(operator_metrics.HELP, samples)

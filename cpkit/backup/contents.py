@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from cpkit.backup.archive import archive_name
+from cpkit.backup.files import archive_name
 from cpkit.backup.kubeadm import manifest_flags
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.pki.authorities import BACKUP_KEY, CA_KEYS, SERVICE_ACCOUNT_PUBLIC, SHARED_FILES

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from io import BytesIO
 from tarfile import BLOCKSIZE, TarError, TarInfo
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from cpkit.backup import archive
 from cpkit.backup.archive import (
@@ -29,16 +29,11 @@ from cpkit.backup.archive import (
     Time,
     Verification,
     read_json,
-    unpack,
 )
 from cpkit.backup.keys import DecryptWith, Passphrase, decrypt, decryption_keys
-from cpkit.backup.passphrase import Writable, decrypt_with_passphrase
+from cpkit.backup.passphrase import Readable, Writable, decrypt_with_passphrase
 from cpkit.inventory.spec import Name as ClusterName
 from cpkit.inventory.spec import NodeName
-
-if TYPE_CHECKING:
-    from cpkit.backup.store import Store
-    from cpkit.backup.verify import Advance, VerifiedBackup
 
 SNAPSHOT, MANIFEST = "snapshot.db", "manifest.json"
 ALL = "(all)"  # stands for every resource, until the archive is read
@@ -132,29 +127,22 @@ def manifest_from_json(data: bytes, name: str) -> Manifest:
     )
 
 
-def verify_backup(
-    store: "Store", manifest: Manifest, key: DecryptWith, advance: "Advance", copy: Writable | None
-) -> "VerifiedBackup":
-    """Read a backup of schema 1 wholly, as verify.py does with others."""
-    from cpkit.backup.verify import Digest, SnapshotCheck, VerifiedBackup
+def decrypt_archive(source: Readable, manifest: Manifest, key: DecryptWith, snapshot: Writable) -> bytes:
+    """Write the archive's etcd snapshot to `snapshot`, and return a tar archive of its other files."""
+    [name], parts = manifest.objects, _Archive(snapshot)
+    if manifest.encryption == "passphrase" and isinstance(key, Passphrase):
+        decrypt_with_passphrase(source, parts, unicodedata.normalize("NFKC", key.text), name)
+    else:
+        decrypt(source, parts, decryption_keys(manifest, key), name)
+    return parts.others.getvalue()
 
-    [(name, stored)] = manifest.objects.items()
-    snapshot = SnapshotCheck(copy)
-    parts = _Archive(snapshot)
-    with store.open(name) as file:
-        source = Digest(file, advance)
-        if manifest.encryption == "passphrase" and isinstance(key, Passphrase):
-            decrypt_with_passphrase(source, parts, unicodedata.normalize("NFKC", key.text), name)
-        else:
-            decrypt(source, parts, decryption_keys(manifest, key), name)
-        while source.read(1 << 20):
-            pass
-    if source.result() != stored:
-        raise DamagedBackup(f"{name} is not what was stored: its size or SHA-256 differs")
-    files, whole = unpack(parts.others.getvalue()), snapshot.result()
+
+def check_contents(manifest: Manifest, files: dict[str, bytes], snapshot: Object) -> tuple[Manifest, dict[str, bytes]]:
+    """Check the contents against the archive's manifest.json. Return the completed manifest and the other files."""
+    [name], files = manifest.objects, dict(files)
     inside = read_json(_Inside, files.pop(MANIFEST, b""), name)
     held = {each: Object(len(data), hashlib.sha256(data).hexdigest()) for each, data in files.items()}
-    if held | {SNAPSHOT: whole} != {each.name: Object(each.size, each.sha256) for each in inside.parts}:
+    if held | {SNAPSHOT: snapshot} != {each.name: Object(each.size, each.sha256) for each in inside.parts}:
         raise DamagedBackup(f"{name} does not hold the files that its {MANIFEST} names")
     if str(archive.Name(inside.cluster, inside.created, inside.revision)) != manifest.name:
         raise DamagedBackup(f"{name} holds another backup")
@@ -167,7 +155,7 @@ def verify_backup(
         without=inside.without,
         endpoint=inside.endpoint,
     )
-    return VerifiedBackup(full, files, whole)
+    return full, files
 
 
 class _Archive:

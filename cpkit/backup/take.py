@@ -10,24 +10,14 @@ from typing import TYPE_CHECKING, Literal
 
 from cpkit import __version__
 from cpkit.backup import kubeadm
-from cpkit.backup.archive import (
+from cpkit.backup.archive import BackupError, DamagedBackup, Hash, Manifest, Name, Object, Source, Verification, now
+from cpkit.backup.catalog import delete_backup, write_manifest
+from cpkit.backup.files import (
     NODE_FILES,
     SNAPSHOT_DIGEST,
-    BackupError,
-    DamagedBackup,
-    Hash,
-    Manifest,
-    Name,
-    Object,
-    Source,
-    Verification,
     archive_name,
-    choose_member,
-    count_resources,
     inventory_files,
-    now,
     pack,
-    refuse_minority,
     require_consistent_files,
     without_secrets,
 )
@@ -42,7 +32,8 @@ from cpkit.backup.keys import (
 )
 from cpkit.backup.passphrase import Readable
 from cpkit.backup.signature import public_half
-from cpkit.backup.store import Store, delete_backup, open_store, write_manifest
+from cpkit.backup.source import choose_member, count_resources, refuse_minority
+from cpkit.backup.store import Store, open_store
 from cpkit.backup.verify import Advance, Digest
 from cpkit.change.stopped import choose_stopped, open_copy, stopped_members
 from cpkit.errors import CpkitError

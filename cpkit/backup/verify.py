@@ -4,20 +4,18 @@ import hashlib
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from io import BytesIO
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cpkit.backup import schema1
-from cpkit.backup.archive import LARGEST_FILES, SNAPSHOT_DIGEST, DamagedBackup, Manifest, Object, unpack
+from cpkit.backup.archive import LARGEST_FILES, DamagedBackup, Manifest, Object
+from cpkit.backup.files import SNAPSHOT_DIGEST, unpack
 from cpkit.backup.keys import DecryptWith, decrypt, decryption_keys
 from cpkit.backup.passphrase import Writable
 from cpkit.backup.store import Store
 from cpkit.etcd.client import SHA256_SIZE
-
-if TYPE_CHECKING:
-    from cpkit.backup.keys import Private
 
 Advance = Callable[[int], None]  # told how many bytes have passed
 
@@ -93,44 +91,45 @@ def verify_backup(
     copy: Writable | None = None,
 ) -> VerifiedBackup:
     """Read a backup wholly; `copy` is given the snapshot, of which nothing may be used before this has returned."""
+    snapshot = SnapshotCheck(copy)
     if manifest.schema == 1:
-        return schema1.verify_backup(store, manifest, key, advance, copy)
+        with _open_checked(store, manifest, next(iter(manifest.objects)), advance=advance) as source:
+            archive = schema1.decrypt_archive(source, manifest, key, snapshot)
+        return VerifiedBackup(*schema1.check_contents(manifest, unpack(archive), snapshot.result()), snapshot.result())
     if manifest.files.size > LARGEST_FILES:
         raise DamagedBackup(f"{manifest.name} has more keys and settings than the {LARGEST_FILES >> 20} MiB that fit")
-    keys = decryption_keys(manifest, key)
+    keys, packed = decryption_keys(manifest, key), BytesIO()
     snapshot_name, files_name = manifest.objects
-    files, snapshot = BytesIO(), SnapshotCheck(copy)
-    _decrypt_object(store, manifest, files_name, keys, files)
-    held = unpack(files.getvalue())
-    if held.pop(SNAPSHOT_DIGEST, manifest.snapshot.sha256.encode()) != manifest.snapshot.sha256.encode():
+    with _open_checked(store, manifest, files_name) as source:
+        decrypt(source, packed, keys, files_name)
+    files = unpack(packed.getvalue())
+    if files.pop(SNAPSHOT_DIGEST, manifest.snapshot.sha256.encode()) != manifest.snapshot.sha256.encode():
         raise DamagedBackup(f"{snapshot_name} is not the snapshot that was taken with these keys")
-    _decrypt_object(store, manifest, snapshot_name, keys, snapshot, advance)
-    return VerifiedBackup(manifest, held, snapshot.result())
+    with _open_checked(store, manifest, snapshot_name, advance=advance) as source:
+        decrypt(source, snapshot, keys, snapshot_name)
+    return VerifiedBackup(manifest, files, snapshot.result())
 
 
-def _decrypt_object(
-    store: Store,
-    manifest: Manifest,
-    name: str,
-    keys: "list[Private]",
-    target: Writable,
-    advance: Advance = lambda _: None,
-) -> None:
+@contextmanager
+def _open_checked(
+    store: Store, manifest: Manifest, name: str, *, advance: Advance = lambda _: None
+) -> Iterator[Digest]:
+    """Open one of a backup's objects, and afterward compare its size and SHA-256 with the manifest."""
     expected = manifest.objects[name]
 
     def count(size: int) -> None:
-        if size > expected.size:  # a store may send without end
+        if size > expected.size:  # the server may send an endless stream
             raise DamagedBackup(f"{name} is not what was stored: it has more than {expected.size} bytes")
         advance(size)
 
     with store.open(name) as file:
         source = Digest(file, count)
-        decrypt(source, target, keys, name)
-        while source.read(1 << 20):  # what follows the end of the encrypted stream belongs to no backup
+        yield source
+        while source.read(1 << 20):  # also count any data after the encrypted stream
             pass
-    found = source.result()
-    if found != expected:
-        what = f"{found.size} of {expected.size} bytes" if found.size != expected.size else "its SHA-256 differs"
+    actual = source.result()
+    if actual != expected:
+        what = f"{actual.size} of {expected.size} bytes" if actual.size != expected.size else "its SHA-256 differs"
         raise DamagedBackup(f"{name} is not what was stored: {what}")
 
 

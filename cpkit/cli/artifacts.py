@@ -3,7 +3,7 @@
 import json
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -64,22 +64,25 @@ def fetch(
     By default, binaries come from the upstream release site. Failed requests are retried, and interrupted downloads
     resume. cpkit builds the binaries from Go modules only if the site is unreachable or returns 403 or 404.
     """
+    from cpkit.output.artifacts import entry_json
+
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     lines = (
         f"{each.target}: {len(each.binaries)} binaries, {_size(each.size)}, in {each.directory}" for each in entries
     )
-    print_result(output, "\n".join(lines), artifacts=[*map(_entry_json, entries)])
+    print_result(output, "\n".join(lines), artifacts=[*map(entry_json, entries)])
 
 
 @artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
 def list_(output: OutputOption = "table") -> None:
     """List cached binaries and their sources."""
     from cpkit.binaries.cache import Cache
+    from cpkit.output.artifacts import entry_json
 
     cache = Cache.default()
     entries = [entry for target in cache.targets() if (entry := cache.read(target))]
     if output == "json":
-        echo(json.dumps([_entry_json(entry) for entry in entries], indent=2))
+        echo(json.dumps([entry_json(entry) for entry in entries], indent=2))
     elif not entries:
         echo("The cache is empty. Fill it with `cpkit artifacts fetch`.")
     for entry in entries if output == "table" else ():
@@ -100,11 +103,12 @@ def verify(
     Exits with 3 if a binary is damaged.
     """
     from cpkit.binaries.cache import Cache
+    from cpkit.output.artifacts import target_json
 
     cache = Cache.default()
     found = {target: cache.verify(target) for target in cache.targets()}
     if output == "json":
-        echo(json.dumps([_target_json(target) | {"problems": each} for target, each in found.items()], indent=2))
+        echo(json.dumps([target_json(target) | {"problems": each} for target, each in found.items()], indent=2))
     else:
         for target, problems in found.items():
             echo(f"{target}: {'; '.join(problems) or 'OK'}")
@@ -145,6 +149,7 @@ def export(
     """
     from cpkit.binaries.cache import OwnImage
     from cpkit.binaries.fetch import export
+    from cpkit.output.artifacts import target_json
 
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
     with run_view(output) as view:
@@ -156,7 +161,7 @@ def export(
         )
         then += f"\n  containerd_images: {json.dumps(names)}"
     text = f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}\n{then}"
-    print_result(output, text, bundle=destination, artifacts=[_target_json(entry.target) for entry in entries])
+    print_result(output, text, bundle=destination, artifacts=[target_json(entry.target) for entry in entries])
 
 
 @dataclass(frozen=True)
@@ -235,20 +240,6 @@ def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
             raise UsageError(f"etcd {etcd} is older than {row.etcd_floor}, the oldest for Kubernetes {row.kubernetes}")
     supported = kubernetes.series in table.minors
     return node_targets(kubernetes, etcd, Extras(runtime=supported, metrics=supported), wanted.arch)
-
-
-def _target_json(target: "Target") -> dict[str, Any]:
-    version = target.product.title if target.product.name == "image" else str(target.version)
-    return {"product": target.product.name, "version": version, "arch": target.arch}
-
-
-def _entry_json(entry: "Entry") -> dict[str, Any]:
-    return _target_json(entry.target) | {
-        "fetched": entry.fetched.isoformat(timespec="seconds"),
-        "origin": {"kind": entry.origin.kind, "place": entry.origin.place, "build": entry.origin.build},
-        "binaries": [{"name": each.name, "sha256": each.sha256, "size": each.size} for each in entry.binaries],
-        "directory": str(entry.directory),
-    }
 
 
 def _size(count: int) -> str:

@@ -1,16 +1,11 @@
-"""cpkit certs, rotate-certs and encryption."""
+"""cpkit certs and rotate-certs."""
 
-import json
-from datetime import UTC, datetime
 from pathlib import Path
-from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cpkit.cli.backup import RecipientOption, StoreOption
 from cpkit.cli.options import (
-    MANUAL,
     AllowDegradedOption,
     AskBecomePassOption,
     DryRunOption,
@@ -21,7 +16,6 @@ from cpkit.cli.options import (
     confirm_with,
     echo,
     examples,
-    format_files,
     load_cluster,
     new_app,
     print_result,
@@ -33,14 +27,9 @@ from cpkit.errors import Exit, UsageError, require_known
 if TYPE_CHECKING:
     from cpkit.change.leaves import RotateCertsOptions
     from cpkit.inventory.cluster import Cluster
-    from cpkit.operations.external_ca import ExternalCaResult
-    from cpkit.operations.rotate_ca import RotateCaOptions, RotateCaResult
-    from cpkit.operations.rotate_certs import RotateCertsResult
-    from cpkit.operations.rotate_encryption_key import EncryptionResult, EncryptionStatus
+    from cpkit.operations.rotate_ca import RotateCaOptions
     from cpkit.pki.ca_rotation import Name
 
-DRY_RUN = "\n\nDry run: nothing was changed."
-OTHER_KEY = f"{MANUAL}/encrypt-data/#rotating-a-decryption-key"  # where kubeadm runs the API servers
 certs_app = new_app()
 
 
@@ -237,12 +226,13 @@ def _renew(
 ) -> None:
     """Renew certificates one node at a time, or on all nodes at once where they have expired."""
     from cpkit.operations.rotate_certs import recover_expired_certificates, rotate_certs
+    from cpkit.output.rotation import renewal_summary
 
     with run_view(output) as view:
         carry_out = recover_expired_certificates if recover else rotate_certs
         done = carry_out(cluster, options, view, confirm=confirm_with(view, yes=yes))
     fields = {"renewed": len(done.renewed), "nodes": done.plan.order, "availability": done.availability}
-    text = _format_renewal(inventory, cluster.name, options, done)
+    text = renewal_summary(inventory, cluster.name, options, done)
     print_result(output, text, plan=done.plan.target.to_journal(), **fields, directory=done.directory)
     if options.dry_run and done.plan.refused:
         raise typer.Exit(Exit.REFUSED)
@@ -257,43 +247,19 @@ def _selected_cas(given: frozenset[str], *, service_account: bool) -> "tuple[Nam
     return tuple(name for name in CA_NAMES if name in wanted or (service_account and name == "service_account"))
 
 
-def _count(number: int) -> str:
-    return f"{number} {'certificate' if number == 1 else 'certificates'}"
-
-
-def _format_renewal(inventory: str, cluster: str, options: "RotateCertsOptions", done: "RotateCertsResult") -> str:
-    from cpkit.operations.rotate_certs import format_rotation_plan
-
-    written = [f"Kubeconfig: {done.kubeconfig}"] if done.kubeconfig else []
-    if not done.plan.order:
-        return "\n".join(
-            [f"{cluster}: no certificates need renewal. List them: cpkit certs -i {quote(inventory)}", *written]
-        )
-    if options.dry_run:
-        return f"{format_rotation_plan(cluster, done.plan)}{DRY_RUN}\nEquivalent Ansible command: {done.command}"
-    width = max((len(due.name) for due, _ in done.renewed), default=0)
-    rows = [f"  {due.node}  {due.name:{width}}  {due.serial[:12] or '-':12} → {new[:12]}" for due, new in done.renewed]
-    how = "controllers were restarted" if done.plan.restarts else "without a restart"
-    count = f"{_count(len(rows))} on {len(done.plan.order)} nodes"
-    lines = [*rows, "", f"{cluster}: renewed {count} in {done.seconds:.1f} s, {how}."]
-    lines += [f"API availability: {done.availability}"] if done.availability else []
-    lines += written or [
-        f"Your own kubeconfig was not changed; write a new one: cpkit kubeconfig -i {quote(inventory)}"
-    ]
-    return "\n".join([*lines, *format_files(done.directory)])
-
-
 def _rotate_ca(
     inventory: str, cluster: "Cluster", options: "RotateCaOptions", output: OutputFormat, *, yes: bool
 ) -> None:
     from cpkit.operations.rotate_ca import format_ca_plan, rotate_ca
+    from cpkit.output.results import DRY_RUN
+    from cpkit.output.rotation import ca_rotation_summary
 
     with run_view(output) as view:
         done = rotate_ca(cluster, options, view, confirm=confirm_with(view, yes=yes))
     plan = format_ca_plan(cluster, done.plan, done.pause)
     print_result(
         output,
-        f"{plan}{DRY_RUN}" if options.dry_run else _format_ca_rotation(inventory, cluster, done),
+        f"{plan}{DRY_RUN}" if options.dry_run else ca_rotation_summary(inventory, cluster, done),
         authorities=done.plan.names,
         resumed=done.plan.resumed,
         paused=done.paused,
@@ -306,216 +272,15 @@ def _rotate_ca(
     )
 
 
-def _format_ca_rotation(inventory: str, cluster: "Cluster", done: "RotateCaResult") -> str:
-    from cpkit.operations.rotate_ca import format_manual_steps
-    from cpkit.pki.ca_rotation import WORDS, option_names
-
-    what = ", ".join(WORDS[name] for name in done.plan.names)
-    if not done.availability:
-        lines = [f"{cluster.name}: an earlier run has already replaced {what}."]
-    elif done.paused:
-        # The first whole minute in which it may continue.
-        after = f", not before {datetime.fromtimestamp(done.until + 60, UTC):%Y-%m-%d %H:%M} UTC" if done.until else ""
-        clients = [f"  {each.user} from {each.address}, {each.seconds:.0f} s ago" for each in done.old_clients]
-        lines = [
-            f"{cluster.name}: {what}: the new ones sign, old and new are trusted ({done.seconds:.0f} s).",
-            *(["Clients that do not use a certificate of the new CA yet:", *clients] if clients else []),
-            "Paused before the old ones are distrusted. By then, update:",
-            *format_manual_steps(cluster, done.plan.names),
-            f"The runbook “Replace a CA” has the commands. Then continue{after}:",
-            f"  cpkit rotate-certs -i {quote(inventory)} {option_names(done.plan.names)}",
-        ]
-    else:
-        lines = [
-            f"{cluster.name}: {what}: replaced in {done.seconds:.0f} s; {done.proven} handshakes verified it.",
-            f"Earlier backups have the old ones; take a new one: cpkit backup etcd -i {quote(inventory)}",
-        ]
-    lines += [f"API availability: {done.availability}"] if done.availability else []
-    if done.kubeconfig:
-        lines += [f"Kubeconfig: {done.kubeconfig}"]
-    elif "cluster" in done.plan.names:
-        when = "will stop working" if done.paused else "no longer works"
-        lines += [f"Your own kubeconfig {when}; write a new one: cpkit kubeconfig -i {quote(inventory)}"]
-    return "\n".join([*lines, *format_files(done.directory)])
-
-
 def _use_external_ca(
     inventory: str, cluster: "Cluster", folder: Path, options: "RotateCertsOptions", output: OutputFormat, *, yes: bool
 ) -> None:
     from cpkit.operations.external_ca import rotate_with_external_ca
+    from cpkit.output.rotation import external_ca_summary
 
     with run_view(output) as view:
         done = rotate_with_external_ca(cluster, folder, options, view, confirm=confirm_with(view, yes=yes))
-    text = _format_external_ca(inventory, cluster.name, folder, done, dry_run=options.dry_run)
+    text = external_ca_summary(inventory, cluster.name, folder, done, dry_run=options.dry_run)
     taken = [{"node": node, "leaf": leaf, "serial": serial} for (node, leaf), serial in done.installed]
     fields = {"availability": done.availability, "directory": done.directory}
     print_result(output, text, asked=done.requested, taken=taken, **fields)
-
-
-def _format_external_ca(inventory: str, cluster: str, folder: Path, done: "ExternalCaResult", *, dry_run: bool) -> str:
-    from cpkit.operations.external_ca import README, file_name
-
-    if done.requested:
-        first, count = done.requested[0], _count(len(done.requested))
-        if dry_run:
-            return f"{cluster}: this would request {count}, in {folder}.{DRY_RUN}"
-        return "\n".join(
-            [
-                f"{cluster}: requested {count} in {folder}; {README} there lists CA, subject and names of each.",
-                f"Save each certificate beside its request: {file_name(first, 'crt')} for {file_name(first, 'csr')}.",
-                "Then install them:",
-                f"  cpkit rotate-certs -i {quote(inventory)} --csr-dir {quote(str(folder))}",
-                f"Run directory: {done.directory}",
-            ]
-        )
-    if not done.installed:
-        return f"{cluster}: nothing to request or install. List certificates: cpkit certs -i {quote(inventory)}"
-    if dry_run:
-        return f"{cluster}: all {len(done.installed)} certificates in {folder} can be installed.{DRY_RUN}"
-    width = max(len(leaf) for (_, leaf), _ in done.installed)
-    lines = [f"  {node}  {leaf:{width}}  → {serial[:12]}" for (node, leaf), serial in done.installed]
-    lines += ["", f"{cluster}: installed {_count(len(lines))} in {done.seconds:.1f} s, without a restart."]
-    lines += [f"API availability: {done.availability}"]
-    lines += [f"Kubeconfig: {done.kubeconfig}"] if done.kubeconfig else []
-    return "\n".join([*lines, *format_files(done.directory)])
-
-
-encryption_app = new_app("Inspect or rotate the key that encrypts Secrets in etcd.")
-
-
-@encryption_app.command(
-    name="status",
-    epilog=examples(
-        "cpkit encryption status -i prod",
-        "cpkit encryption status -i prod -o json",
-        note="Exit codes: 0 consistent, 3 nodes or objects use different keys, 4 unknown.",
-    ),
-)
-def status_(
-    inventory: InventoryOption,
-    *,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
-) -> None:
-    """Show the encryption keys on each node.
-
-    The output also shows whether each API server has loaded its keys, and how many objects in etcd use each key.
-    """
-    from cpkit.operations.rotate_encryption_key import encryption_status
-
-    found = encryption_status(load_cluster(inventory, ask_become_pass, instead=OTHER_KEY))
-    code, problems = _judge_encryption(found)
-    if output == "json":
-        echo(json.dumps({**_encryption_json(found), "problems": problems}, indent=2))
-    else:
-        echo(_format_encryption(found, problems))
-    raise typer.Exit(code)
-
-
-@encryption_app.command(
-    epilog=examples(
-        "cpkit encryption rotate -i prod --dry-run",
-        "cpkit encryption rotate -i prod --yes",
-        "cpkit encryption rotate -i prod --store /srv/backups --recipient age1…",
-    )
-)
-def rotate(
-    inventory: InventoryOption,
-    *,
-    store: StoreOption = "",
-    recipient: RecipientOption = None,
-    no_backup: Annotated[
-        bool, typer.Option("--no-backup", help="Remove the old key without taking a new backup.")
-    ] = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
-) -> None:
-    """Rotate the encryption key and re-encrypt all encrypted objects, without restarts.
-
-    The old key is removed last: after every API server uses the new key, no raw value in etcd is encrypted with the old
-    key, and a new backup has been taken. Earlier backups still need the old key, and they contain it.
-
-    To resume an interrupted run, run the same command again. It continues with the same new key.
-    """
-    from cpkit.cli.backup import encryption_wanted, store_location_of
-    from cpkit.operations.rotate_encryption_key import EncryptionOptions, format_key_plan, rotate_encryption_key
-
-    cluster = load_cluster(inventory, ask_become_pass, instead=OTHER_KEY)
-    wanted = not no_backup and not dry_run and bool(store or cluster.spec.backup_store)
-    key = encryption_wanted(cluster.spec.backup_recipients, recipient) if wanted else None
-    location = store_location_of(store, cluster.spec) if wanted else ""
-    with run_view(output) as view:
-        options = EncryptionOptions(location, no_backup, key, dry_run)
-        done = rotate_encryption_key(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    plan = format_key_plan(cluster.name, done.plan)
-    text = f"{plan}{DRY_RUN}" if dry_run else _format_key_rotation(cluster.name, done)
-    fields: dict[str, Any] = {"stored": done.stored, "availability": done.availability, "backup": done.backup}
-    fields |= {"written": done.written, "rate": round(done.rate), "failed": done.failed, "seconds": done.seconds}
-    print_result(output, text, key=done.plan.new.name, dry_run=dry_run, **fields)
-
-
-def _format_key_rotation(cluster: str, done: "EncryptionResult") -> str:
-    total = sum(sum(names.values()) for names in done.stored.values())
-    lines = [
-        f"{cluster}: all {total} encrypted objects in etcd use {done.plan.new.name}.",
-        f"Rewrote {done.written} objects, {done.rate:.0f}/s; {done.seconds:.0f} s in all.",
-        f"Dropped from all nodes: {', '.join(key.name for key in done.plan.old) or 'nothing, it was done'}.",
-        *(f"API availability: {each}" for each in done.availability),
-    ]
-    return "\n".join([*lines, *([f"Backup: {done.backup}"] if done.backup else [])])
-
-
-def _encryption_json(found: "EncryptionStatus") -> dict[str, Any]:
-    nodes = []
-    for each in found.readings.values():
-        held = each.configuration
-        nodes.append(
-            {
-                "node": each.node,
-                "error": each.error,
-                "providers": held.providers if held else [],
-                "resources": held.resources if held else [],
-                "keys": [{"name": key.name, "fingerprint": key.fingerprint} for key in held.keys] if held else [],
-                "file": each.digest if held else "",
-                "loaded": each.loaded,
-                "in_use": each.in_use,
-            }
-        )
-    return {"nodes": nodes, "stored": found.stored, "not_counted": found.counted}
-
-
-def _judge_encryption(found: "EncryptionStatus") -> tuple[int, list[str]]:
-    """The exit code, and every problem."""
-    readings = list(found.readings.values())
-    unknown = [f"{each.node}: unknown: {each.error}" for each in readings if each.error]
-    unknown += [f"{each.node}: its API server does not answer" for each in readings if not (each.error or each.loaded)]
-    unknown += [f"objects were not counted: {found.counted}"] if found.counted else []
-    known = [each for each in readings if each.configuration]
-    wrong = [f"{each.node}: the API server uses another file" for each in known if each.loaded and not each.in_use]
-    if len({each.digest for each in known}) > 1:
-        wrong.append("the nodes' files differ; continue with: cpkit encryption rotate")
-    elif known and known[0].configuration:
-        first, *others = known[0].configuration.names
-        wrong += [f"old keys are still there: {', '.join(others)}"] if others else []
-        for resource, names in found.stored.items():
-            wrong += [f"{number} {resource} use {name}" for name, number in names.items() if name != first]
-    return (Exit.REFUSED if wrong else Exit.UNKNOWN if unknown else Exit.OK), [*wrong, *unknown]
-
-
-def _format_encryption(found: "EncryptionStatus", problems: list[str]) -> str:
-    lines = []
-    for each in found.readings.values():
-        held = each.configuration
-        if not held:
-            lines.append(f"{each.node}  unknown: {each.error}")
-            continue
-        keys = ", ".join(f"{key.name} ({key.fingerprint})" for key in held.keys)
-        use = "in use" if each.in_use else "not loaded yet" if each.loaded else "unknown whether it is in use"
-        lines.append(f"{each.node}  {', '.join(held.providers)}; {', '.join(held.resources)}; keys: {keys}; {use}")
-    lines.append("")
-    for resource, names in found.stored.items():
-        counts = ", ".join(f"{number} under {name}" for name, number in sorted(names.items())) or "none"
-        lines.append(f"{resource} in etcd: {counts}")
-    return "\n".join([*lines, *(f"! {each}" for each in problems)])

@@ -28,7 +28,8 @@ def nodes(ctx: typer.Context) -> list[str]:
 
 def backups(ctx: typer.Context) -> list[str]:
     """The backups in a store that is a directory."""
-    from cpkit.backup.store import open_store, read_catalogue
+    from cpkit.backup.catalog import read_catalog
+    from cpkit.backup.store import open_store
 
     cluster = _cluster(ctx)
     store = ctx.params.get("store") or (cluster.spec.backup_store if cluster else "")
@@ -37,7 +38,7 @@ def backups(ctx: typer.Context) -> list[str]:
             with open_store(str(Path(store).expanduser().absolute())) as opened:
                 return [
                     "latest",
-                    *(each.name for each in read_catalogue(opened, cluster.name if cluster else "").backups),
+                    *(each.name for each in read_catalog(opened, cluster.name if cluster else "").backups),
                 ]
     return ["latest"]
 

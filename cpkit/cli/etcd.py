@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cpkit.cli import complete
-from cpkit.cli.backup import IdentityOption, LostOption, PassphraseFileOption, StoreOption, store_location_of
+from cpkit.cli.backup_options import IdentityOption, LostOption, PassphraseFileOption, StoreOption, store_location_of
 from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
@@ -187,8 +187,8 @@ def recover(
     The old data is moved aside. To resume an interrupted run, run the same command again.
     """
     from cpkit.change.refusals import require_one_etcd
-    from cpkit.cli.backup import restore_summary
     from cpkit.operations.restore.recover_quorum import RecoverOptions, recover_quorum
+    from cpkit.output.backup import restore_summary
 
     cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml")
     require_one_etcd(cluster)
@@ -241,7 +241,7 @@ def members(
 ) -> None:
     """List etcd members with their node, role, version, and database quota usage."""
     from cpkit.health.checks import exit_code, judge
-    from cpkit.output.plans import members_json, members_page
+    from cpkit.output.etcd import members_json, members_page
     from cpkit.output.terminal import Terminal
     from cpkit.snapshot.collect import collect
 

@@ -90,7 +90,8 @@ def _print_health(
 
         Terminal().print(health_page(snapshot, findings, everything=everything))
         return
-    from cpkit.output.health import health_json, health_metrics
+    from cpkit.output.health import health_json
+    from cpkit.output.metrics import health_metrics
 
     echo((health_json if form == "json" else health_metrics)(snapshot, findings).rstrip("\n"))
 

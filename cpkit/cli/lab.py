@@ -5,7 +5,7 @@ import os
 import shlex
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -67,6 +67,7 @@ def up(
     from cpkit.lab.containers import inspect, up
     from cpkit.lab.layout import Sizes
     from cpkit.lab.traits import parse
+    from cpkit.output.lab import lab_json
 
     traits = None if like is None else parse(like)
     began = time.monotonic()
@@ -74,7 +75,7 @@ def up(
         changed = up(name, Sizes(nodes, balancers, workers, spare, kubernetes_version, traits), _progress(view))
     lab = inspect(name)
     if output == "json":
-        print_result(output, "", changed=[each.name for each in changed], **_lab_json(lab))
+        print_result(output, "", changed=[each.name for each in changed], **lab_json(lab))
         return
     _print_lab(lab)
     echo(f"\nUp in {time.monotonic() - began:.1f} s." if changed else f"\nLab {name!r} was already up.")
@@ -153,10 +154,11 @@ def list_labs(output: OutputOption = "table") -> None:
     """List labs and the state of their hosts."""
     from cpkit.lab.containers import inspect
     from cpkit.lab.layout import lab_names
+    from cpkit.output.lab import lab_json
 
     labs = [inspect(name) for name in lab_names()]
     if output == "json":
-        echo(json.dumps([_lab_json(lab) for lab in labs], indent=2))
+        echo(json.dumps([lab_json(lab) for lab in labs], indent=2))
     elif not labs:
         echo("There is no lab. Create one: cpkit lab up")
     for lab in labs if output == "table" else ():
@@ -292,25 +294,3 @@ def _print_lab(lab: "Lab") -> None:
         echo(state, nl=False, fg="green" if state == "running" else "red")
         killed = lab.killed.get(machine.name)
         echo(f", out of memory: {killed} {'process' if killed == 1 else 'processes'} ended" if killed else "", fg="red")
-
-
-def _lab_json(lab: "Lab") -> dict[str, Any]:
-    from cpkit.lab.layout import inventory_dir
-
-    return {
-        "lab": lab.layout.name,
-        "network": str(lab.layout.network),
-        "endpoint": f"{lab.layout.vip}:6443",
-        "like": lab.layout.like,
-        "inventory": str(inventory_dir(lab.layout.name)),
-        "nodes": [
-            {
-                "name": each.name,
-                "role": each.role,
-                "address": each.address,
-                "state": lab.states[each.name],
-                "out_of_memory": lab.killed.get(each.name, 0),
-            }
-            for each in lab.layout.machines
-        ],
-    }

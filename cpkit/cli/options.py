@@ -208,20 +208,12 @@ def _confirmation(view: "TextView | JsonView", ask: Callable[[], bool], *, given
     return confirm
 
 
-def format_availability(availability: str, elections: int) -> list[str]:
-    """Say how the API was available during a run, and how often etcd elected a leader."""
-    from cpkit.text import plural
-
-    return [f"API availability: {availability}", f"{elections} etcd leader {plural('election', elections)}"]
-
-
-def format_files(directory: Path) -> list[str]:
-    """Say where a run that changed nodes one by one has left its journal and its page."""
-    from cpkit.runs.report import PAGE
-
-    return [f"Run directory: {directory}", f"Report: {directory / PAGE}"]
-
-
 def print_result(output: OutputFormat, text: str, **fields: Any) -> None:
     """Print a run's result, as text or as the last JSON line."""
     echo(json.dumps({"event": "result", **fields}, default=str) if output == "json" else text)
+
+
+KubeconfigOption = Annotated[
+    Path | None, typer.Option(help="Path to write the kubeconfig to.", show_default="~/.kube/CLUSTER.conf")
+]
+MergeOption = Annotated[bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")]

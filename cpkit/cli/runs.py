@@ -1,11 +1,8 @@
 """cpkit runs and unlock."""
 
 import json
-from collections.abc import Iterator
-from dataclasses import asdict
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -24,10 +21,6 @@ from cpkit.cli.options import (
 )
 from cpkit.errors import UsageError
 
-if TYPE_CHECKING:
-    from cpkit.runs.history import RunRecord
-
-
 runs_app = new_app(
     """Show the history and results of previous runs.
 
@@ -36,7 +29,6 @@ Every command that changes a cluster leaves a run directory on this machine, eve
 RunArgument = Annotated[
     str, typer.Argument(metavar="[RUN]", help="Run name, or a prefix of it.", show_default="the latest run")
 ]
-MARKS = {"done": "✓", "failed": "✗", "interrupted": "■", "killed": "✗", "running": "…"}
 
 
 @runs_app.command(
@@ -52,22 +44,15 @@ def list_(
     output: OutputOption = "table",
 ) -> None:
     """List the runs of a cluster, or of all clusters, newest first."""
+    from cpkit.output.runs import run_summary_json, runs_text
     from cpkit.runs.history import list_runs, run_directories
 
     cluster = _cluster_name(inventory)
     records, count = list_runs(cluster, limit), len(run_directories(cluster))
     if output == "json":
-        echo(json.dumps([_summary_json(each) for each in records], indent=2))
-        return
-    if not records:
-        echo(f"There is no run of {cluster or 'any cluster'} on this machine.")
-        return
-    echo(f"{'RUN':36} {'CLUSTER':12} {'OUTCOME':13} {'TOOK':>9}  FAILED REQUESTS")
-    for each in records:
-        outcome = f"{MARKS[each.outcome]} {each.outcome}"
-        echo(f"{each.name:36} {each.cluster:12} {outcome:13} {_duration(each):>9}  {_failed(each.availability)}")
-    if count > len(records):
-        echo(f"{count - len(records)} older: cpkit runs list --limit 0")
+        echo(json.dumps([run_summary_json(each) for each in records], indent=2))
+    else:
+        echo(runs_text(records, count) if records else f"No runs of {cluster or 'any cluster'} found on this machine.")
 
 
 @runs_app.command(
@@ -75,13 +60,14 @@ def list_(
 )
 def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: OutputOption = "table") -> None:
     """Show a run's steps, its errors, and API availability during the run."""
+    from cpkit.output.runs import run_json, run_lines
     from cpkit.runs.history import find_run
 
     record = find_run(run, _cluster_name(inventory))
     if output == "json":
-        echo(json.dumps(_run_json(record), indent=2, default=str))
+        echo(json.dumps(run_json(record), indent=2, default=str))
     else:
-        echo("\n".join(_format_run(record)))
+        echo("\n".join(run_lines(record)))
 
 
 @runs_app.command(
@@ -121,90 +107,6 @@ def _cluster_name(inventory: str) -> str:
     if not inventory or ("/" not in inventory and run_directories(inventory)):
         return inventory
     return load_inventory(inventory).name
-
-
-def _summary_json(record: "RunRecord") -> dict[str, Any]:
-    seen = record.availability
-    return {
-        "cluster": record.cluster,
-        "run": record.name,
-        "operation": record.operation,
-        "owner": record.owner,
-        "began": _iso(record.began),
-        "ended": None if record.outcome == "running" else _iso(record.ended),
-        "seconds": round(record.seconds, 2),
-        "outcome": record.outcome,
-        "reason": record.reason,
-        "changed": record.changed,
-        "requests": seen.get("requests"),
-        "failed": seen.get("failed"),
-        "longest_gap": seen.get("longest_gap"),
-        "directory": str(record.directory),
-    }
-
-
-def _run_json(record: "RunRecord") -> dict[str, Any]:
-    return _summary_json(record) | {
-        "hint": record.hint,
-        "steps": [
-            {
-                "step": step.name,
-                "node": step.node,
-                "began": _iso(step.began),
-                "seconds": round(step.seconds, 2),
-                "outcome": step.outcome,
-            }
-            for step in record.steps
-        ],
-        "leaders": [asdict(each) | {"at": _iso(each.at)} for each in record.leaders],
-        "command": record.command,
-        "report": record.report or None,
-    }
-
-
-def _format_run(record: "RunRecord") -> Iterator[str]:
-    from cpkit.runs.report import format_duration, format_time
-
-    yield f"{MARKS[record.outcome]} {record.operation} of {record.cluster}: {record.outcome}, {_duration(record)}"
-    yield f"  {format_time(record.began)}, by {record.owner}"
-    if record.reason:
-        yield f"  {record.reason}\n    {record.hint}".rstrip()
-    yield "\nSteps:"
-    for step in record.steps:
-        yield f"  {MARKS[step.outcome]} {format_duration(step.seconds):>9}  {step.name}"
-    if record.changed:
-        yield f"\nTasks that changed something: {', '.join(f'{host} {n}' for host, n in record.changed.items())}"
-    if record.leaders:
-        yield f"etcd's leader: {' → '.join(each.node for each in record.leaders)}"
-    seen = record.availability
-    if seen:
-        yield f"\nAPI availability: {_failed(seen)} requests failed, longest gap {seen['longest_gap']:.2f} s"
-        kept = seen["kept"]
-        yield f"  on a persistent connection: {_failed(kept)} failed, longest gap {kept['longest_gap']:.2f} s"
-    if followed := seen.get("followed"):
-        yield f"  a watch was closed {followed['cut']} times, longest gap {followed['longest_gap']:.2f} s"
-    for node, each in seen.get("nodes", {}).items():
-        restart = f", {each['away']} more during its restart" if each["away"] else ""
-        yield f"  {node}: " + (f"{_failed(each)} failed{restart}" if each["reached"] else "unreachable from here")
-    for each in record.report.get("findings") or ():
-        yield f"  {each['level']:7} {each['node'] or 'cluster'}  {each['check']}: {each['text']}"
-    if record.command:
-        yield f"\nEquivalent Ansible command: {record.command}"
-    yield f"Run directory: {record.directory}"
-
-
-def _duration(record: "RunRecord") -> str:
-    from cpkit.runs.report import format_duration
-
-    return format_duration(record.seconds)
-
-
-def _failed(seen: Any) -> str:
-    return f"{seen['failed']} of {seen['requests']}" if seen else "-"
-
-
-def _iso(at: float) -> str:
-    return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
 
 
 unlock_app = new_app()

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from shlex import quote
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,8 +17,6 @@ from cpkit.cli.options import (
     confirm_with,
     echo,
     examples,
-    format_availability,
-    format_files,
     load_cluster,
     new_app,
     print_result,
@@ -29,9 +26,7 @@ from cpkit.cli.options import (
 from cpkit.errors import Exit
 
 if TYPE_CHECKING:
-    from cpkit.inventory.cluster import Cluster
     from cpkit.operations.upgrade.plan import UpgradeOptions
-    from cpkit.operations.upgrade.upgrade import UpgradeResult
 
 
 KUBESPRAY_UPGRADES = "upgrade-cluster.yml"
@@ -40,8 +35,9 @@ KUBEADM_GOES_BACK = "restore a backup by hand, as docs/backup.md shows"
 
 def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat, *, ask: bool, yes: bool) -> None:
     """Carry out what the options say, and print how it ended."""
-    from cpkit.cli.backup import encryption_wanted
+    from cpkit.cli.backup_options import encryption_wanted
     from cpkit.operations.upgrade.upgrade import upgrade
+    from cpkit.output.upgrade import upgrade_summary
 
     if options.aim == "upgrade":
         cluster = load_cluster(inventory, ask, kubespray=KUBESPRAY_UPGRADES)
@@ -53,7 +49,7 @@ def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat,
         done = upgrade(cluster, options, view, confirm=confirm_with(view, yes=yes))
     print_result(
         output,
-        "\n".join(_summary(inventory, cluster, options, done)),
+        "\n".join(upgrade_summary(inventory, cluster, options, done)),
         target=done.plan.target.variables(),
         turns=[str(turn) for turn in done.turns],
         availability=done.availability,
@@ -61,45 +57,6 @@ def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat,
         written=done.written,
         directory=done.directory,
     )
-
-
-def _summary(inventory: str, cluster: "Cluster", options: "UpgradeOptions", done: "UpgradeResult") -> list[str]:
-    from cpkit.inventory.load import load_inventory
-    from cpkit.operations.upgrade.plan import format_upgrade_plan
-    from cpkit.operations.upgrade.target import inventory_versions
-    from cpkit.text import plural
-    from cpkit.versions import version_table
-
-    plan, target = done.plan, done.plan.target
-    if options.dry_run and plan.todo:
-        end = ["", "Dry run: nothing was changed.", f"Equivalent Ansible command: {done.command}"]
-        return format_upgrade_plan(plan) + end
-    lines = [] if done.directory else [f"{cluster.name} runs {target}."]
-    for each in (*done.earlier, done) if done.directory else ():
-        nodes = len({*(turn.node for turn in each.turns), *each.plan.kubelets})
-        lines += ["", f"{cluster.name}: {each.plan.target} on {nodes} {plural('node', nodes)}, {each.seconds:.1f} s."]
-        lines += format_availability(each.availability, each.terms)
-        lines += [f"Backup: {each.backup}"] if each.backup else []
-    if done.written:
-        lines.append(f"The inventory has the new versions: {done.written}")
-    elif wanted := inventory_versions(load_inventory(cluster.inventory).spec, target):
-        lines.append("Once all nodes run it, set in the inventory:")
-        lines += [f'  {name}: "{value}"' for name, value in wanted.items()]
-    if plan.left:
-        again = f"cpkit upgrade rolling -i {quote(inventory)} --to {target.kubernetes}"
-        lines.append(f"Left for another run: {', '.join(plan.left)}. Continue with: {again}")
-    elif target.emulates:
-        lines.append(
-            f"It emulates {target.emulates} until you finalize it: cpkit upgrade finalize -i {quote(inventory)}"
-        )
-        lines.append(f"Until then it can be rolled back: cpkit upgrade rollback -i {quote(inventory)}")
-    default = version_table().etcd(target.kubernetes)
-    if target.verb == "Finalize" and target.etcd.minor < default.minor:
-        again = f"cpkit upgrade rolling -i {quote(inventory)} --etcd-version {default}"
-        lines.append(f"etcd is still {target.etcd}. To upgrade it: {again}")
-    if done.directory:
-        lines += format_files(done.directory)
-    return lines
 
 
 EtcdOption = Annotated[
@@ -170,8 +127,8 @@ def plan(
     The plan lists what would change on each node, in which order, and why.
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions, read_and_plan, with_newer_patch
-    from cpkit.output.plans import upgrade_json, upgrade_page
     from cpkit.output.terminal import Terminal
+    from cpkit.output.upgrade import upgrade_json, upgrade_page
 
     options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
     cluster = load_cluster(inventory, ask_become_pass, kubespray=KUBESPRAY_UPGRADES)

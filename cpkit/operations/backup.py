@@ -5,15 +5,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from cpkit.backup.archive import Manifest
-from cpkit.backup.store import (
-    Retention,
-    Store,
-    Trust,
-    apply_retention,
-    delete_backup,
-    interrupted_uploads,
-    read_catalogue,
-)
+from cpkit.backup.catalog import Trust, delete_backup, read_catalog
+from cpkit.backup.retention import Retention, apply_retention, interrupted_uploads
+from cpkit.backup.store import Store
 from cpkit.errors import UsageError
 
 UPLOAD_TIMEOUT = timedelta(hours=24)  # a younger leftover may belong to a backup that is being taken
@@ -41,7 +35,7 @@ def plan_prune(store: Store, cluster: str, retention: Retention, at: datetime, t
             "no rule says what to keep, so nothing is deleted",
             hint="Pass --keep-last N and the like, or set backup_keep_last in the inventory.",
         )
-    found = read_catalogue(store, cluster)
+    found = read_catalog(store, cluster)
     trusted = [backup for backup in found.backups if trust.accepts(backup)]
     clusters: dict[tuple[str, str], list[Manifest]] = {}
     for each in found.backups:

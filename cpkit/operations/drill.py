@@ -17,19 +17,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cpkit.backup.archive import (
-    DrillResult,
-    FailedDrill,
-    Hash,
-    Manifest,
-    Verification,
-    archive_name,
-    count_resources,
-    now,
-)
+from cpkit.backup.archive import DrillResult, FailedDrill, Hash, Manifest, Verification, now
+from cpkit.backup.catalog import record_check
 from cpkit.backup.contents import api_server_flags, key_files, missing_keys
+from cpkit.backup.files import archive_name
 from cpkit.backup.keys import DecryptWith
-from cpkit.backup.store import Store, StoreError, record_check
+from cpkit.backup.source import count_resources
+from cpkit.backup.store import Store, StoreError
 from cpkit.backup.verify import VerifiedBackup, verify_backup
 from cpkit.binaries.cache import Binary
 from cpkit.binaries.fetch import cached

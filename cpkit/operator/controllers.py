@@ -10,7 +10,8 @@ from typing import Any
 
 import kopf
 
-from cpkit.backup.store import PERIODS, same_place
+from cpkit.backup.retention import PERIODS
+from cpkit.backup.store import same_place
 from cpkit.change.components import running_versions, upgrade_begun
 from cpkit.errors import CpkitError, Exit, UsageError
 from cpkit.health.checks import Finding, judge

@@ -14,7 +14,7 @@ from threading import Thread
 from typing import Any, Literal, get_args
 
 from cpkit.health.checks import Finding
-from cpkit.output.health import Sample, format_metrics, health_metrics
+from cpkit.output.metrics import Sample, format_metrics, health_metrics
 from cpkit.snapshot.model import Snapshot
 
 SILENT_SECONDS = 30.0  # without an answer of the API, after which a replica is not ready

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from cpkit.health.certificates import Credential, credentials, first_to_expire, format_days
 from cpkit.health.checks import Finding, exit_code
-from cpkit.output.health import MARKS, VERDICTS, compact_table, findings_table
+from cpkit.output.tables import MARKS, VERDICTS, compact_table, findings_table
 from cpkit.snapshot.model import Snapshot
 
 TITLES = {

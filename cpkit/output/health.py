@@ -1,8 +1,7 @@
 """Print the health of a cluster as tables, text, JSON or Prometheus metrics."""
 
 import json
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 
@@ -13,23 +12,15 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from cpkit.errors import visible
 from cpkit.health.certificates import days_left
-from cpkit.health.checks import URGENCY, Finding, Level, exit_code, group_findings
+from cpkit.health.checks import URGENCY, Finding, Level, exit_code
 from cpkit.health.control_plane import ELECTED, holder, leases
 from cpkit.health.gate import format_tolerance, stoppable_nodes
 from cpkit.health.load_balancers import vip_holders
 from cpkit.health.nodes import quantile
 from cpkit.health.quorum import leader, membership
+from cpkit.output.tables import MARKS, VERDICTS, compact_table, findings_table
 from cpkit.snapshot.model import KubeNode, NodeFacts, Snapshot
-from cpkit.text import plural
-
-MARKS: dict[Level, tuple[str, str]] = {
-    "ok": ("●", "green"),
-    "warn": ("▲", "yellow"),
-    "fail": ("✗", "bold red"),
-    "unknown": ("?", "magenta"),
-}
 
 
 def worst_level(findings: Iterable[Finding]) -> Level:
@@ -137,13 +128,6 @@ def etcd_table(snapshot: Snapshot) -> Table:
     return table
 
 
-def compact_table(*columns: str) -> Table:
-    table = Table(box=box.SIMPLE_HEAD, header_style="dim", pad_edge=False, show_edge=False, padding=(0, 1, 0, 0))
-    for column in columns:
-        table.add_column(column, no_wrap=True)
-    return table
-
-
 def _member(snapshot: Snapshot, name: str) -> str:
     host, status = snapshot.machine_of(name).host, snapshot.etcd.status(name)
     unit = host.units.get("etcd") if host else None
@@ -228,75 +212,7 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
     )
 
 
-def findings_table(findings: Sequence[Finding], *, everything: bool) -> RenderableType:
-    """Findings by urgency with their advice, and their number; those that are well only on demand."""
-    shown = [finding for finding in findings if everything or finding.level != "ok"]
-    total = _totals(findings)
-    table = Table(box=None, show_header=False, pad_edge=False, padding=(0, 1, 0, 0))
-    for column in range(3):
-        table.add_column(no_wrap=True, max_width=(1, 14, 20)[column])
-    table.add_column(overflow="fold")
-    groups = group_findings(shown)
-    followers = [*groups[1:], *([[]] if groups else [])]
-    for group, following in zip(groups, followers, strict=True):
-        first = group[0]
-        mark, style = MARKS[first.level]
-        text = Text(first.text)
-        # The same advice for several findings is given once, under the last.
-        if first.hint and not (following and following[0].hint == first.hint):
-            text.append(f"\n→ {first.hint}", "dim")
-        nodes = list(dict.fromkeys(finding.node or "cluster" for finding in group))
-        checks = list(dict.fromkeys(finding.check for finding in group))
-        what = checks[0] if len(checks) == 1 else f"{len(checks)} checks"
-        where = " ".join(nodes) if len(nodes) <= 3 else f"{len(nodes)} nodes"
-        table.add_row(Text(mark, style), Text(where, "bold"), Text(what, "dim"), text)
-    return Group(table, Text(), total) if shown else total
-
-
-def _totals(findings: Sequence[Finding]) -> Text:
-    """Count the findings by level, for example `150 passed, 3 warnings`."""
-    counts = Counter(finding.level for finding in findings)
-    words: dict[Level, str] = {
-        "ok": "passed",
-        "warn": plural("warning", counts["warn"]),
-        "fail": "failed",
-        "unknown": "unknown",
-    }
-    parts = [Text(f"{counts[level]} {word}", MARKS[level][1]) for level, word in words.items() if counts[level]]
-    return Text(", ").join(parts) if parts else Text("no findings", "dim")
-
-
 SCHEMA = 1
-VERDICTS = {0: "healthy", 3: "not healthy", 4: "unknown"}
-LEVELS = {"ok": 0, "warn": 1, "fail": 2, "unknown": 3}
-Sample = tuple[str, dict[str, str], float]
-HELP = {
-    "cpkit_healthy": "1 if the cluster is healthy, 0 if it is unhealthy or its health is unknown.",
-    "cpkit_check_level": "Worst result of a check on a node: 0 ok, 1 warn, 2 fail, 3 unknown.",
-    "cpkit_snapshot_timestamp_seconds": "Unix time at which the cluster's state was collected.",
-    "cpkit_snapshot_duration_seconds": "Time taken to collect the cluster's state.",
-    "cpkit_etcd_voters": "Number of voting etcd members.",
-    "cpkit_etcd_voters_healthy": "Number of healthy voting etcd members.",
-    "cpkit_etcd_fault_tolerance": "Number of additional etcd voters that can fail without losing quorum.",
-    "cpkit_etcd_has_quorum": "1 if a majority of etcd voters is known to be healthy.",
-    "cpkit_etcd_leader": "1 if the member is the etcd leader.",
-    "cpkit_etcd_term": "Current Raft term of the etcd member.",
-    "cpkit_etcd_applied_index": "Index of the last Raft entry that the etcd member applied.",
-    "cpkit_etcd_db_size_bytes": "Size of the etcd member's database file.",
-    "cpkit_etcd_db_in_use_bytes": "Bytes in use in the etcd member's database file.",
-    "cpkit_etcd_db_quota_bytes": "Database size at which etcd rejects writes.",
-    "cpkit_etcd_fsync_p99_seconds": "99th percentile of WAL fsync latency since etcd started.",
-    "cpkit_api_ready": "1 if the API server is ready.",
-    "cpkit_api_ready_seconds": "Response time of the API server's /readyz.",
-    "cpkit_endpoint_ready": "1 if the API is ready through its endpoint.",
-    "cpkit_endpoint_seconds": "Response time of /readyz through the API endpoint.",
-    "cpkit_lease_age_seconds": "Time since the leader lease was last renewed.",
-    "cpkit_vip_held": "1 if the load balancer holds the virtual IP.",
-    "cpkit_balancer_server_up": "1 if the load balancer reports the API server as up.",
-    "cpkit_certificate_not_after_seconds": "Unix time at which the certificate expires.",
-    "cpkit_clock_offset_seconds": "How far the node's clock is ahead of the host that runs cpkit.",
-    "cpkit_disk_free_ratio": "Fraction of free space on the file system that holds etcd's data directory.",
-}
 
 
 def health_json(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
@@ -319,94 +235,3 @@ def health_json(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
         "snapshot": asdict(snapshot),
     }
     return json.dumps(document, indent=2)
-
-
-def health_metrics(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
-    """Metrics for a node exporter's text directory; what is unknown is absent, not zero."""
-    parts = (_nodes, _etcd, _lb)
-    samples = (*_cluster(snapshot, findings), *(sample for part in parts for sample in part(snapshot)))
-    return format_metrics(snapshot.plan.cluster, samples, HELP)
-
-
-def format_metrics(cluster: str, samples: Iterable[Sample], texts: Mapping[str, str]) -> str:
-    """Samples as Prometheus reads them, with the help texts of their names.
-
-    Whole numbers have no fraction, which scripts rely on and prometheus_client always writes.
-    """
-    found: dict[str, list[str]] = {}
-    for name, labels, value in samples:
-        inside = ",".join(f'{key}="{_escape(text)}"' for key, text in {"cluster": cluster, **labels}.items())
-        found.setdefault(name, []).append(f"{name}{{{inside}}} {value:.17g}")
-    lines = []
-    for name, rows in found.items():
-        kind = "counter" if name.endswith("_total") else "gauge"
-        lines += [f"# HELP {name} {texts[name]}", f"# TYPE {name} {kind}", *rows]
-    return "\n".join(lines) + "\n"
-
-
-def _escape(text: str) -> str:
-    return visible(text).replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
-
-
-def _cluster(snapshot: Snapshot, findings: Sequence[Finding]) -> Iterator[Sample]:
-    members = membership(snapshot)
-    yield "cpkit_healthy", {}, exit_code(findings) == 0
-    yield "cpkit_snapshot_timestamp_seconds", {}, snapshot.taken
-    yield "cpkit_snapshot_duration_seconds", {}, snapshot.seconds
-    yield "cpkit_etcd_voters", {}, len(members.voters)
-    yield "cpkit_etcd_voters_healthy", {}, len(members.healthy)
-    yield "cpkit_etcd_fault_tolerance", {}, members.fault_tolerance
-    yield "cpkit_etcd_has_quorum", {}, members.has_quorum
-    worst: dict[tuple[str, str], int] = {}
-    for finding in findings:
-        key = finding.check, finding.node
-        worst[key] = max(worst.get(key, 0), LEVELS[finding.level])
-    for (check, node), level in worst.items():
-        yield "cpkit_check_level", {"check": check, "node": node}, level
-    if snapshot.endpoint:
-        yield "cpkit_endpoint_ready", {}, snapshot.endpoint.ok
-        yield "cpkit_endpoint_seconds", {}, snapshot.endpoint.seconds
-    for name, lease in leases(snapshot).items():
-        yield "cpkit_lease_age_seconds", {"lease": name, "node": holder(snapshot, lease)}, lease.age
-
-
-def _nodes(snapshot: Snapshot) -> Iterator[Sample]:
-    for name, node in snapshot.nodes.items():
-        label = {"node": name}
-        if node.clock:
-            yield "cpkit_clock_offset_seconds", label, node.clock.offset
-        if node.host and node.host.disk and node.host.disk.size:
-            yield "cpkit_disk_free_ratio", label, node.host.disk.free / node.host.disk.size
-        ready = node.host.probes.get("readyz") if node.host else None
-        if ready:
-            yield "cpkit_api_ready", label, ready.ok
-            yield "cpkit_api_ready_seconds", label, ready.seconds
-        for certificate in node.certificates:
-            if not certificate.error:
-                labels = {**label, "path": certificate.path, "serial": certificate.serial}
-                yield "cpkit_certificate_not_after_seconds", labels, certificate.not_after
-
-
-def _etcd(snapshot: Snapshot) -> Iterator[Sample]:
-    for name, status in snapshot.etcd.statuses.items():
-        host, label = snapshot.machine_of(name).host, {"node": name}
-        p99 = quantile(host.fsync, 0.99) if host else None
-        if p99 is not None:
-            yield "cpkit_etcd_fsync_p99_seconds", label, p99
-        if status.error:
-            continue
-        yield "cpkit_etcd_leader", label, name == leader(snapshot)
-        yield "cpkit_etcd_term", label, status.terms[-1]
-        yield "cpkit_etcd_applied_index", label, status.applied
-        yield "cpkit_etcd_db_size_bytes", label, status.db_size
-        yield "cpkit_etcd_db_in_use_bytes", label, status.db_in_use
-        yield "cpkit_etcd_db_quota_bytes", label, status.quota or snapshot.plan.quota
-
-
-def _lb(snapshot: Snapshot) -> Iterator[Sample]:
-    for name, node in snapshot.load_balancers.items():
-        if not node.host:
-            continue
-        yield "cpkit_vip_held", {"node": name}, name in vip_holders(snapshot)
-        for server, seen in node.host.servers.items():
-            yield "cpkit_balancer_server_up", {"node": name, "server": server}, seen.status.startswith("UP")

@@ -14,7 +14,7 @@ from cpkit.inventory.hosts import Place
 from cpkit.inventory.load import Inventory
 from cpkit.inventory.secrets import shown
 from cpkit.inventory.template import scalar
-from cpkit.output.health import compact_table
+from cpkit.output.tables import compact_table
 from cpkit.ssh import route
 
 

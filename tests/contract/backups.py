@@ -5,8 +5,9 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 from cpkit import __version__
-from cpkit.backup.archive import Hash, Manifest, Name, Source, count_resources
+from cpkit.backup.archive import Hash, Manifest, Name, Source
 from cpkit.backup.keys import EncryptWith
+from cpkit.backup.source import count_resources
 from cpkit.backup.store import Store
 from cpkit.backup.take import NewBackup, store_backup
 from cpkit.etcd.client import MemberClient

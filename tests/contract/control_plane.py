@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from cpkit.backup.archive import archive_name
+from cpkit.backup.files import archive_name
 from cpkit.binaries.cache import Binary
 from cpkit.binaries.fetch import cached
 from cpkit.etcd.client import MemberClient

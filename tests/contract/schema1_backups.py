@@ -18,8 +18,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from cpkit.backup.archive import Name, count_resources
+from cpkit.backup.archive import Name
 from cpkit.backup.keys import EncryptWith, Passphrase, Recipients
+from cpkit.backup.source import count_resources
 from cpkit.etcd.client import MemberClient
 from cpkit.versions import version_table
 from tests.contract.backups import CREATED, PARTS

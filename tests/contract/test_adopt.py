@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cpkit.cli.cluster import adopt_app
+from cpkit.cli.inventory import adopt_app
 from cpkit.errors import Refused, UsageError
 from tests.contract.cli import invoke
 from tests.contract.sshd import Sshd

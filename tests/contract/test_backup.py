@@ -15,17 +15,9 @@ from typing import Any
 import pyrage
 import pytest
 
-from cpkit.backup.archive import (
-    SNAPSHOT_DIGEST,
-    BackupError,
-    DamagedBackup,
-    Manifest,
-    NoSuchBackup,
-    Object,
-    Verification,
-    WrongKey,
-    unpack,
-)
+from cpkit.backup.archive import BackupError, DamagedBackup, Manifest, NoSuchBackup, Object, Verification, WrongKey
+from cpkit.backup.catalog import find_backup, read_catalog, record_check, write_manifest
+from cpkit.backup.files import SNAPSHOT_DIGEST, unpack
 from cpkit.backup.keys import (
     DecryptWith,
     EncryptWith,
@@ -37,7 +29,7 @@ from cpkit.backup.keys import (
     encrypt,
     encryption_keys,
 )
-from cpkit.backup.store import find_backup, open_store, read_catalogue, record_check, write_manifest
+from cpkit.backup.store import open_store
 from cpkit.backup.verify import read_snapshot, verify_backup
 from cpkit.etcd.client import EtcdUnavailable, MemberClient
 from tests.contract.backups import CREATED, PARTS, take_backup
@@ -77,7 +69,7 @@ def test_a_backup_is_listed_and_can_be_read(
 ) -> None:
     folder, manifests = stored
     with open_store(str(folder)) as store:
-        assert read_catalogue(store, kind).backups == (manifests[kind],)
+        assert read_catalog(store, kind).backups == (manifests[kind],)
         backup = verify_backup(store, find_backup(store, "latest", kind), KINDS[kind][1])
         snapshot = b"".join(read_snapshot(store, manifests[kind], KINDS[kind][1]))
     assert backup.files == PARTS
@@ -278,12 +270,12 @@ def test_incomplete_and_broken_backups_are_not_listed(client: MemberClient, tmp_
         with pytest.raises(BackupError, match="already exists"):
             take_backup(client, store, None)
         write_manifest(store, replace(manifest, snapshot=replace(manifest.snapshot, size=1)))
-        assert read_catalogue(store).backups == ()
-        assert len(read_catalogue(store).broken) == 1
+        assert read_catalog(store).backups == ()
+        assert len(read_catalog(store).broken) == 1
         (tmp_path / f"{manifest.name}.json").write_text("{}")
-        assert "cannot be read" in read_catalogue(store).broken[0]
+        assert "cannot be read" in read_catalog(store).broken[0]
         (tmp_path / f"{manifest.name}.json").unlink()
-        assert read_catalogue(store).leftovers == (f"{manifest.name}.db", f"{manifest.name}.tar")
+        assert read_catalog(store).leftovers == (f"{manifest.name}.db", f"{manifest.name}.tar")
         with pytest.raises(NoSuchBackup, match="interrupted"):
             find_backup(store, manifest.name)
 

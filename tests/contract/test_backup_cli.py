@@ -7,11 +7,14 @@ import pytest
 from typer.testing import Result
 
 from cpkit.backup.archive import Manifest, NoSuchBackup, Verification, now
+from cpkit.backup.catalog import write_manifest
 from cpkit.backup.keys import Identities, Passphrase, Recipients, make_identity, publics, read_identities
-from cpkit.backup.store import open_store, write_manifest
-from cpkit.cli.backup import backup_app, decryption_wanted, encryption_wanted, format_age, format_size
+from cpkit.backup.store import open_store
+from cpkit.cli.backup import backup_app
+from cpkit.cli.backup_options import decryption_wanted, encryption_wanted
 from cpkit.errors import CpkitError, Exit, UsageError
 from cpkit.etcd.client import MemberClient
+from cpkit.output.backup import format_age, format_size
 from tests.contract.backups import take_backup
 from tests.contract.cli import invoke
 from tests.unit.manifests import make_manifest

@@ -12,8 +12,9 @@ import pytest
 from typer.testing import Result
 
 from cpkit.backup.archive import DamagedBackup, Source, Verification, WrongKey
+from cpkit.backup.catalog import find_backup, read_catalog, record_check
 from cpkit.backup.keys import DecryptWith, EncryptWith, Identities, Passphrase, Recipients
-from cpkit.backup.store import find_backup, open_store, read_catalogue, record_check
+from cpkit.backup.store import open_store
 from cpkit.backup.verify import read_snapshot, verify_backup
 from cpkit.cli.backup import backup_app
 from cpkit.etcd.client import MemberClient
@@ -63,7 +64,7 @@ def stored(client: MemberClient, tmp_path_factory: pytest.TempPathFactory) -> tu
 def test_it_is_listed_and_can_be_read(stored: tuple[Path, dict[str, str]], client: MemberClient, kind: str) -> None:
     folder, names = stored
     with open_store(str(folder)) as store:
-        found = read_catalogue(store, kind)
+        found = read_catalog(store, kind)
         assert [each.name for each in found.backups] == [names[kind]]
         assert (found.broken, found.leftovers) == ((), ())
         manifest = find_backup(store, "latest", kind)
@@ -145,7 +146,7 @@ def test_a_damaged_description_is_named(client: MemberClient, tmp_path: Path) ->
     for change, reason in (({"node": "--all"}, "cannot be read: node"), ({"name": "prod-x"}, "another backup")):
         path.write_text(json.dumps(told | change))
         with open_store(str(tmp_path)) as store:
-            assert reason in read_catalogue(store).broken[0]
+            assert reason in read_catalog(store).broken[0]
 
 
 def test_a_check_is_noted_beside_it(client: MemberClient, tmp_path: Path) -> None:

@@ -9,8 +9,9 @@ import pytest
 
 from cpkit.backup import take
 from cpkit.backup.archive import Verification
+from cpkit.backup.catalog import Trust, find_backup, read_catalog, record_check, write_manifest
 from cpkit.backup.signature import public_half
-from cpkit.backup.store import Store, Trust, find_backup, open_store, read_catalogue, record_check, write_manifest
+from cpkit.backup.store import Store, open_store
 from cpkit.errors import CpkitError
 from cpkit.inventory.edit import write_signer
 from cpkit.inventory.load import load_inventory
@@ -63,7 +64,7 @@ def test_a_changed_manifest_is_not_signed_and_a_check_changes_nothing(tmp_path: 
         path.write_text(written)
         for damaged in ("", "{", '{"signer": 1}', json.dumps({"signer": public_half(OWN), "signature": "!"})):
             (tmp_path / f"{name}.sig").write_text(damaged)
-            assert read_catalogue(store).backups[0].signer == ""
+            assert read_catalog(store).backups[0].signer == ""
 
 
 def test_a_running_cluster_gets_a_signing_key_and_keeps_it() -> None:

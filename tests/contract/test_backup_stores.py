@@ -14,8 +14,10 @@ import pyrage
 import pytest
 
 from cpkit.backup.archive import DamagedBackup, Verification
+from cpkit.backup.catalog import Catalog, read_catalog, record_check
 from cpkit.backup.keys import Identities, Passphrase, Recipients
-from cpkit.backup.store import Catalogue, Retention, StoreError, open_store, read_catalogue, record_check, same_place
+from cpkit.backup.retention import Retention
+from cpkit.backup.store import StoreError, open_store, same_place
 from cpkit.backup.verify import verify_backup
 from cpkit.errors import CpkitError, UsageError
 from cpkit.etcd.client import MemberClient
@@ -75,7 +77,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 def test_backups_are_written_verified_and_pruned(client: MemberClient, backend: Backend) -> None:
     with open_store(backend.location) as store:
         backups = [take_backup(client, store, SEALING, age=timedelta(days=days)) for days in (5, 4, 0)]
-        assert read_catalogue(store, "prod") == Catalogue(tuple(reversed(backups)))
+        assert read_catalog(store, "prod") == Catalog(tuple(reversed(backups)))
         assert backend.files() == sorted(
             f"{each.name}{end}" for each in backups for end in (".db.age", ".json", ".tar.age")
         )
@@ -90,7 +92,7 @@ def test_backups_are_written_verified_and_pruned(client: MemberClient, backend: 
         plan = plan_prune(store, "", Retention(last=1), CREATED)
         assert (plan.leftovers, plan.uploads) == (("lab-20310101T000000Z-r1.db.age",), ())
         prune_backups(store, plan, lambda _: None)
-        assert read_catalogue(store) == Catalogue((backups[2], backups[1]))
+        assert read_catalog(store) == Catalog((backups[2], backups[1]))
 
 
 @pytest.mark.parametrize(
@@ -112,12 +114,12 @@ def test_a_damaged_object_and_a_missing_one_are_named(client: MemberClient, back
         manifest = take_backup(client, store, SEALING)
         path = backend.folder / f"{manifest.name}.db.age"
         path.write_bytes(path.read_bytes()[:-1])
-        assert len(read_catalogue(store).broken) == 1
+        assert len(read_catalog(store).broken) == 1
         with pytest.raises(DamagedBackup):
             verify_backup(store, manifest, OPENING)
         store.delete(path.name)
         store.delete(path.name)  # deleting it again is no error
-        assert len(read_catalogue(store).broken) == 1
+        assert len(read_catalog(store).broken) == 1
         with pytest.raises(StoreError, match="no such file"):
             verify_backup(store, manifest, OPENING)
 
@@ -176,9 +178,9 @@ def test_a_strict_s3_server_takes_backups(
         location = bucket.location(f"mine/{id(rule)}").replace(str(bucket.port), str(port))
         with open_store(location) as store:
             store.require_writable_place()
-            assert read_catalogue(store) == Catalogue(())
+            assert read_catalog(store) == Catalog(())
             manifest = take_backup(client, store, SEALING)
-            assert read_catalogue(store).backups == (manifest,)
+            assert read_catalog(store).backups == (manifest,)
             assert record_check(store, manifest, Verification(CREATED, "a test")).verified
             assert verify_backup(store, manifest, OPENING).manifest == manifest
 
@@ -195,7 +197,7 @@ def test_an_sftp_server_without_modes_and_posix_rename_takes_backups(
             manifest = take_backup(client, store, SEALING)
             for by in ("one", "another"):  # the second replaces the first
                 record_check(store, manifest, Verification(CREATED, by))
-            (found,) = read_catalogue(store).backups
+            (found,) = read_catalog(store).backups
             assert verify_backup(store, found, OPENING).manifest == found
 
 
@@ -208,7 +210,7 @@ def test_wrong_locations_are_refused(tmp_path: Path) -> None:
         pass
     with open_store(str(tmp_path / "no" / "such")) as store:
         with pytest.raises(StoreError, match="no such"):
-            read_catalogue(store)
+            read_catalog(store)
         with pytest.raises(StoreError, match="no such"), store.create("x"):
             pass
 
@@ -253,4 +255,4 @@ def test_a_check_on_a_full_disk_leaves_the_backup_as_it_was(
         with pytest.raises(StoreError):
             record_check(store, manifest, Verification(CREATED, "a test"))
         assert {path.name: path.read_bytes() for path in small_disk.glob("prod-*")} == before
-        assert verify_backup(store, read_catalogue(store).backups[0], passphrase).manifest == manifest
+        assert verify_backup(store, read_catalog(store).backups[0], passphrase).manifest == manifest

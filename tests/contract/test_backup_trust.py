@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from cpkit.backup.archive import LARGEST_MANIFEST, Checks, Verification, to_json
+from cpkit.backup.catalog import write_manifest
 from cpkit.backup.signature import public_half
-from cpkit.backup.store import open_store, write_manifest
-from cpkit.cli.backup import backup_app, restore_app
+from cpkit.backup.store import open_store
+from cpkit.cli.backup import backup_app
+from cpkit.cli.restore import restore_app
 from cpkit.errors import CpkitError, Exit, Refused
 from cpkit.pki.certificates import new_signing_key
 from cpkit.snapshot.collect import RestoreFacts, RestoreMarker

@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from cpkit.backup.archive import Manifest
+from cpkit.backup.catalog import find_backup
 from cpkit.backup.keys import Recipients, make_identity
-from cpkit.backup.store import find_backup, open_store
+from cpkit.backup.store import open_store
 from cpkit.pki.authorities import new_authorities
 from cpkit.versions import version_table
 from tests.contract import control_plane

@@ -8,7 +8,8 @@ from functools import cache
 import pytest
 
 from cpkit.health.checks import judge
-from cpkit.output.health import HELP, health_json, health_metrics, health_page
+from cpkit.output.health import health_json, health_page
+from cpkit.output.metrics import HELP, health_metrics
 from cpkit.output.terminal import Terminal
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import NAMES, captured, snapshot_with, unreachable

@@ -6,7 +6,8 @@ import pytest
 from typer import Typer
 from typer.testing import CliRunner, Result
 
-from cpkit.cli.cluster import bootstrap_app, init_app, schema_app
+from cpkit.cli.bootstrap import bootstrap_app
+from cpkit.cli.inventory import init_app, schema_app
 from cpkit.errors import Exit, UsageError
 from cpkit.inventory.load import load_inventory
 from cpkit.inventory.spec import ClusterSpec

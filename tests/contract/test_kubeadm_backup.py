@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cpkit.backup.archive import archive_name, without_secrets
 from cpkit.backup.contents import api_server_flags
+from cpkit.backup.files import archive_name, without_secrets
 from cpkit.backup.kubeadm import FIND, SETTINGS, encryption_file
 from cpkit.errors import CpkitError
 from tests.unit.cases import cases

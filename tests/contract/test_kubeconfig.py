@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from cpkit import kube
-from cpkit.cli.cluster import kubeconfig_app
+from cpkit.cli.kubeconfig import kubeconfig_app
 from cpkit.errors import UsageError
 from cpkit.paths import ansible_root
 from tests.contract.cli import invoke

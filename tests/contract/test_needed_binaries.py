@@ -11,14 +11,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from cpkit.backup.store import open_store, write_manifest
+from cpkit.backup.catalog import write_manifest
+from cpkit.backup.store import open_store
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.binaries.cache import ETCD, KUBERNETES, Cache, host_arch
 from cpkit.binaries.fetch import CONTROL_PLANE_ONLY, Extras, fetch, node_targets
 from cpkit.change import binaries
 from cpkit.change.components import Target
 from cpkit.cli.artifacts import artifacts_app
-from cpkit.cli.backup import restore_app
+from cpkit.cli.restore import restore_app
 from cpkit.inventory.load import load_inventory
 from cpkit.operations.drill import sandbox
 from cpkit.output.progress import TextView

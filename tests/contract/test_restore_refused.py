@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from cpkit.backup.archive import Manifest, archive_name
+from cpkit.backup.archive import Manifest
+from cpkit.backup.catalog import write_manifest
 from cpkit.backup.contents import COMPARED_FILES
+from cpkit.backup.files import archive_name
 from cpkit.backup.keys import Recipients, make_identity
-from cpkit.backup.store import open_store, write_manifest
-from cpkit.cli.backup import restore_app
+from cpkit.backup.store import open_store
+from cpkit.cli.restore import restore_app
 from cpkit.errors import CpkitError, Exit
 from cpkit.etcd.client import MemberClient
 from cpkit.inventory.load import load_inventory

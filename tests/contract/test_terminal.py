@@ -13,8 +13,9 @@ from cpkit.cli.runs import runs_app
 from cpkit.errors import CpkitError, visible
 from cpkit.health.checks import judge
 from cpkit.output.certs import certs_page
-from cpkit.output.health import health_metrics, health_page
-from cpkit.output.plans import members_page
+from cpkit.output.etcd import members_page
+from cpkit.output.health import health_page
+from cpkit.output.metrics import health_metrics
 from cpkit.output.progress import TextView
 from cpkit.output.terminal import Terminal
 from cpkit.runs.history import find_run

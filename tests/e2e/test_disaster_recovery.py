@@ -12,8 +12,9 @@ from random import Random
 import pytest
 
 from cpkit.backup import keys
-from cpkit.backup.archive import NODE_FILES, archive_name, unpack
-from cpkit.backup.store import find_backup, open_store
+from cpkit.backup.catalog import find_backup
+from cpkit.backup.files import NODE_FILES, archive_name, unpack
+from cpkit.backup.store import open_store
 from cpkit.backup.verify import verify_backup
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory

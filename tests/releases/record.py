@@ -47,7 +47,8 @@ def variables() -> str:
 
 def json_keys() -> dict[str, str]:
     """The keys that commands print without a cluster, two levels deep."""
-    from cpkit.backup.store import open_store, write_manifest
+    from cpkit.backup.catalog import write_manifest
+    from cpkit.backup.store import open_store
     from cpkit.binaries.cache import ETCD, Cache, Origin, Target
     from cpkit.health.checks import judge
     from cpkit.output.health import health_json
@@ -97,7 +98,7 @@ def paths(value: Any, depth: int = 2) -> Iterator[str]:
 
 def metrics() -> str:
     from cpkit.health.checks import judge
-    from cpkit.output.health import health_metrics
+    from cpkit.output.metrics import health_metrics
     from tests.unit.health_snapshots import captured
 
     text = health_metrics(captured("healthy"), judge(captured("healthy")))

@@ -5,7 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cpkit.backup.archive import Manifest, Name, Verification, parse_name
-from cpkit.backup.store import Retention, newest_first, reasons_to_keep
+from cpkit.backup.catalog import newest_first
+from cpkit.backup.retention import Retention, reasons_to_keep
 from tests.unit.manifests import make_manifest
 
 NOON = datetime(2031, 3, 15, 12, tzinfo=UTC)

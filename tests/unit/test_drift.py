@@ -7,7 +7,6 @@ from typing import Any
 
 from cpkit.change.refusals import refuse_version_changes
 from cpkit.change.rolling import pending_nodes
-from cpkit.cli.cluster import reconfigure_summary
 from cpkit.operations.reconfigure import (
     AUTHENTICATION,
     BALANCERS,
@@ -33,7 +32,7 @@ from cpkit.operations.reconfigure import (
     refuse_issuers,
     restart_passes,
 )
-from cpkit.output.plans import drift_json
+from cpkit.output.reconfigure import drift_json, reconfigure_summary
 from cpkit.snapshot.model import Snapshot
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import Raw, captured, host, snapshot_with

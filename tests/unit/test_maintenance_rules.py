@@ -17,7 +17,7 @@ from cpkit.health.maintenance import (
     room,
     why_not_back,
 )
-from cpkit.output.plans import members_page
+from cpkit.output.etcd import members_page
 from cpkit.output.terminal import Terminal
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import Edit, Raw, captured, host, snapshot_with, unreachable

@@ -16,7 +16,7 @@ from cpkit.health.preflight_report import PreflightReport, run_preflight
 from cpkit.inventory.cluster import Cluster, Endpoint, Node, SshTarget
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.layout.paths import RIVALS
-from cpkit.output.plans import preflight_json, preflight_page
+from cpkit.output.preflight import preflight_json, preflight_page
 from cpkit.output.terminal import Terminal
 from cpkit.snapshot.agent import served_cluster
 from cpkit.snapshot.model import (

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from cpkit.backup.archive import Manifest, NoSuchBackup
-from cpkit.backup.store import LATEST, open_store, write_manifest
+from cpkit.backup.catalog import LATEST, write_manifest
+from cpkit.backup.store import open_store
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
 from cpkit.operations.restore.checks import choose_backup, format_other_machines, is_of_other_machines

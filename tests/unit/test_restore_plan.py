@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from cpkit.ansible import Play
-from cpkit.backup.archive import Manifest, Object, archive_name
+from cpkit.backup.archive import Manifest, Object
 from cpkit.backup.contents import COMPARED_FILES, MANIFEST
+from cpkit.backup.files import archive_name
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
 from cpkit.inventory.cluster import Cluster

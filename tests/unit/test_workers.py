@@ -15,7 +15,7 @@ from cpkit.operations.rotate_ca import plan_ca_rotation
 from cpkit.operations.upgrade import plan
 from cpkit.operations.upgrade.api_facts import ApiFacts
 from cpkit.operations.upgrade.refusals import refuse_silent_workers
-from cpkit.output.plans import upgrade_json
+from cpkit.output.upgrade import upgrade_json
 from tests.unit.health_snapshots import Raw, captured, host, snapshot_with, unreachable
 
 

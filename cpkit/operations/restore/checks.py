@@ -4,11 +4,13 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from cpkit.backup.archive import Manifest, NoSuchBackup, archive_name, is_secret
+from cpkit.backup.archive import Manifest, NoSuchBackup
+from cpkit.backup.catalog import LATEST, Trust, find_backup, read_catalog
 from cpkit.backup.contents import COMPARED_FILES, api_server_flags, missing_keys
+from cpkit.backup.files import archive_name, is_secret
 from cpkit.backup.keys import DecryptWith
 from cpkit.backup.kubeadm import UNENCRYPTED
-from cpkit.backup.store import LATEST, Store, Trust, find_backup, read_catalogue
+from cpkit.backup.store import Store
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_known
 from cpkit.health.checks import Finding
@@ -288,7 +290,7 @@ def choose_backup(store: Store, name: str, cluster: str, trust: Trust = Trust())
     """Find the backup to restore; `latest` is this cluster's own, and must be signed if backup_signers is set."""
     if name != LATEST:
         return find_backup(store, name, trust=trust)
-    backups = read_catalogue(store).backups
+    backups = read_catalog(store).backups
     own = [each for each in backups if each.cluster == cluster]
     if any(map(trust.accepts, own)):
         return trust.latest(own)

@@ -4,8 +4,9 @@ import time
 from dataclasses import asdict, dataclass, field
 
 from cpkit.backup.archive import Manifest
+from cpkit.backup.catalog import Trust, find_backup
 from cpkit.backup.keys import DecryptWith, EncryptWith
-from cpkit.backup.store import Trust, find_backup, open_store
+from cpkit.backup.store import open_store
 from cpkit.backup.take import BackupOptions, take_backup
 from cpkit.change.frame import open_change
 from cpkit.health.quorum import Loss, format_loss, quorum_loss, refuse_avoidable_loss

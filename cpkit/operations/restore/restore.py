@@ -8,10 +8,12 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from cpkit import ansible, kube
-from cpkit.backup.archive import Manifest, count_resources
+from cpkit.backup.archive import Manifest
+from cpkit.backup.catalog import Trust, find_backup
 from cpkit.backup.contents import COMPARED_FILES, key_files
 from cpkit.backup.keys import key_to_texts
-from cpkit.backup.store import Store, Trust, find_backup, open_store
+from cpkit.backup.source import count_resources
+from cpkit.backup.store import Store, open_store
 from cpkit.backup.take import trust_own_backups
 from cpkit.backup.verify import VerifiedBackup, verify_backup
 from cpkit.binaries.cache import COREDNS, ETCD, FLANNEL, KUBERNETES, PAUSE

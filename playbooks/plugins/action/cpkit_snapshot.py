@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 from ansible.errors import AnsibleActionFail
 from ansible.plugins.action import ActionBase
 
+from cpkit.backup.catalog import Trust
 from cpkit.backup.keys import key_from_texts
-from cpkit.backup.store import Trust, open_store
+from cpkit.backup.store import open_store
 from cpkit.backup.verify import read_snapshot
 from cpkit.errors import CpkitError
 from cpkit.inventory.load import load_inventory

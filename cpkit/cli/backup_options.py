@@ -1,0 +1,128 @@
+"""Options for backup locations and keys, shared by every command that takes or reads a backup."""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cpkit.cli import complete
+from cpkit.cli.options import (
+    echo,
+    read_secret,
+)
+from cpkit.errors import UsageError
+
+if TYPE_CHECKING:
+    from cpkit.backup.archive import Manifest
+    from cpkit.backup.catalog import Trust
+    from cpkit.backup.keys import DecryptWith, EncryptWith
+    from cpkit.inventory.spec import ClusterSpec
+
+
+NameArgument = Annotated[
+    str, typer.Argument(metavar="BACKUP", help="Backup name, or `latest`.", autocompletion=complete.backups)
+]
+StoreOption = Annotated[
+    str,
+    typer.Option(
+        "--store",
+        "-s",
+        metavar="STORE",
+        help="Backup location: a directory, sftp://user@host/path, or s3://bucket/prefix?endpoint=URL. "
+        "Defaults to backup_store in the inventory.",
+    ),
+]
+RecipientOption = Annotated[
+    list[str] | None,
+    typer.Option("--recipient", "-r", metavar="age1…", help="Encrypt to this public key. Can be repeated."),
+]
+PassphraseFileOption = Annotated[
+    Path | None, typer.Option("--passphrase-file", help="Read the passphrase from the first line of this file.")
+]
+IdentityOption = Annotated[
+    Path | None, typer.Option("--identity", "-I", metavar="FILE", help="Private key file for decrypting backups.")
+]
+AllowUnencryptedOption = Annotated[
+    bool, typer.Option("--allow-unencrypted", help="Accept an unencrypted backup even though a key was given.")
+]
+LostOption = Annotated[
+    list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Nodes that are permanently lost.")
+]
+PASSPHRASE_LENGTH = 8
+
+
+def store_location_of(given: str, spec: "ClusterSpec | None") -> str:
+    place = given or (spec.backup_store if spec else "")
+    if not place:
+        raise UsageError("no store is given", hint="Pass --store STORE, or set backup_store in the inventory.")
+    return place if ":" in place else str(Path(place).expanduser().absolute())
+
+
+def trust_of(spec: "ClusterSpec | None") -> "Trust":
+    from cpkit.backup.catalog import Trust
+
+    return Trust(spec.backup_signers if spec else (), lambda text: echo(f"▲ {text}", err=True))
+
+
+def encryption_wanted(
+    configured: Sequence[str],
+    recipient: Sequence[str] | None = None,
+    recipients_file: Path | None = None,
+    *,
+    passphrase: bool = False,
+    passphrase_file: Path | None = None,
+    no_encrypt: bool = False,
+) -> "EncryptWith":
+    """Read the key that the options name; by default the inventory's configured recipients."""
+    from cpkit.backup import keys
+
+    public, secret = bool(recipient or recipients_file), passphrase or passphrase_file is not None
+    if sum((public, secret, no_encrypt)) > 1:
+        raise UsageError("recipients, a passphrase and --no-encrypt exclude one another")
+    if no_encrypt:
+        return None
+    if passphrase_file:
+        return keys.read_passphrase(passphrase_file)
+    if passphrase:
+        return keys.Passphrase(_ask_passphrase(new=True))
+    given = configured
+    if public:
+        given = [*(recipient or ()), *(keys.read_recipients(recipients_file) if recipients_file else ())]
+    if not given:
+        raise UsageError(
+            "a backup holds every secret of the cluster, and no key to encrypt it with is given",
+            hint="Make a key with `cpkit backup key FILE` and set backup_recipients in the inventory, or pass\n"
+            "  --recipient, --passphrase or --no-encrypt.",
+        )
+    return keys.recipients(given)
+
+
+def decryption_wanted(
+    backups: "Sequence[Manifest]", identity: Path | None, passphrase_file: Path | None
+) -> "DecryptWith":
+    """Read the key for these backups; a passphrase that is needed and not given is asked for."""
+    from cpkit.backup import keys
+
+    if identity and passphrase_file:
+        raise UsageError("--identity and --passphrase-file exclude one another")
+    if identity:
+        return keys.read_identities(identity)
+    if passphrase_file:
+        return keys.read_passphrase(passphrase_file)
+    if any(each.encryption == "passphrase" for each in backups) and sys.stdin.isatty():
+        return keys.Passphrase(_ask_passphrase(new=False))
+    return None
+
+
+def key_for(manifest: "Manifest", key: "DecryptWith", *, allow_unencrypted: bool) -> "DecryptWith":
+    """The key to read this backup with; none for one in clear that the user accepts."""
+    return None if allow_unencrypted and manifest.encryption == "none" else key
+
+
+def _ask_passphrase(*, new: bool) -> str:
+    text = read_secret("passphrase", "Pass --passphrase-file FILE.", twice=new)
+    if new and len(text) < PASSPHRASE_LENGTH:
+        raise UsageError(f"the passphrase is shorter than {PASSPHRASE_LENGTH} characters")
+    return text

@@ -1,0 +1,165 @@
+"""cpkit preflight, bootstrap, and reset."""
+
+import json
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cpkit.cli.options import (
+    AskBecomePassOption,
+    ConfirmOption,
+    DryRunOption,
+    IgnoreOption,
+    InventoryOption,
+    KubeconfigOption,
+    MergeOption,
+    OutputFormat,
+    OutputOption,
+    YesOption,
+    confirm_by_name,
+    confirm_with,
+    echo,
+    examples,
+    load_cluster,
+    new_app,
+    print_result,
+    run_view,
+    split_names,
+)
+
+if TYPE_CHECKING:
+    from cpkit.health.preflight_report import PreflightReport
+
+
+preflight_app = new_app()
+
+
+@preflight_app.command(
+    epilog=examples("cpkit preflight -i prod", "cpkit preflight -i prod --ignore memory,cpu -o json")
+)
+def preflight(
+    inventory: InventoryOption,
+    *,
+    ignore: IgnoreOption = None,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Check that hosts are ready for bootstrap, and suggest fixes.
+
+    Nothing is installed. cpkit briefly opens ports to test connectivity, and writes a 5 MB temporary file to measure
+    the etcd disk.
+
+    Exit codes: 0 ready, 3 a check failed, 4 a node's state is unknown.
+    """
+    from cpkit.health.preflight_report import run_preflight
+
+    cluster = load_cluster(inventory, ask_become_pass, instead="cpkit health")
+    with run_view() as view:
+        report = run_preflight(cluster, ignore=split_names(ignore), progress=view.status)
+    _print_preflight(report, output)
+    raise typer.Exit(report.exit_code)
+
+
+def _print_preflight(report: "PreflightReport", output: OutputFormat) -> None:
+    from cpkit.output.preflight import preflight_json, preflight_page
+    from cpkit.output.terminal import Terminal
+
+    if output == "json":
+        echo(json.dumps(preflight_json(report), indent=2, ensure_ascii=False))
+    else:
+        Terminal().print(preflight_page(report))
+
+
+bootstrap_app = new_app()
+
+
+@bootstrap_app.command(
+    epilog=examples(
+        "cpkit bootstrap -i prod",
+        "cpkit bootstrap -i prod --dry-run --diff",
+        "cpkit bootstrap -i prod --yes --kubeconfig ~/.kube/config --merge",
+    )
+)
+def bootstrap(
+    inventory: InventoryOption,
+    *,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    diff: Annotated[bool, typer.Option("--diff", help="Show a diff of every file, except secrets.")] = False,
+    ignore: IgnoreOption = None,
+    kubeconfig: KubeconfigOption = None,
+    merge: MergeOption = False,
+    kubelets: Annotated[
+        bool,
+        typer.Option(
+            "--kubelets", help="Add kubelets to a control plane that an earlier release installed without them."
+        ),
+    ] = False,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Create a highly available cluster.
+
+    cpkit runs the preflight checks, asks you to confirm the plan, installs the cluster, and verifies its health. To
+    resume an interrupted run, run the same command again. An existing cluster is never reinitialized.
+    """
+    from cpkit.health.checks import exit_code
+    from cpkit.operations.bootstrap import BootstrapOptions, bootstrap
+    from cpkit.output.bootstrap import bootstrap_summary
+
+    cluster = load_cluster(inventory, ask_become_pass, instead="cpkit health")
+    options = BootstrapOptions(split_names(ignore), dry_run, diff, kubeconfig, merge, kubelets)
+    with run_view(output) as view:
+        result = bootstrap(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    fields = {"changed": result.changed, "seconds": result.seconds, "availability": result.availability}
+    problems = [asdict(finding) for finding in result.findings if finding.blocks]
+    places = {"kubeconfig": result.kubeconfig, "directory": result.directory}
+    print_result(output, bootstrap_summary(inventory, options, result), **fields, problems=problems, **places)
+    raise typer.Exit(exit_code(result.findings))
+
+
+reset_app = new_app()
+
+
+@reset_app.command(
+    epilog=examples(
+        "cpkit reset -i prod --dry-run",
+        "cpkit reset -i prod",
+        "cpkit reset -i prod --confirm prod --no-backup --lost cp3",
+    )
+)
+def reset(
+    inventory: InventoryOption,
+    *,
+    no_backup: Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")] = False,
+    lost: Annotated[
+        list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Unreachable nodes to skip.")
+    ] = None,
+    confirm: ConfirmOption = "",
+    dry_run: DryRunOption = False,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Take a backup, then tear down the cluster.
+
+    cpkit stops the services on every host. It moves etcd data, keys, systemd units, and configuration to a dated
+    directory in /var/lib/cpkit/aside. Nothing is deleted, and the hosts are ready for another bootstrap.
+    """
+    from cpkit.cli.backup_options import encryption_wanted
+    from cpkit.operations.reset import ResetOptions, reset
+    from cpkit.output.bootstrap import reset_summary
+
+    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm reset, on each node", kubespray="reset.yml")
+    wanted = not no_backup and not dry_run and bool(cluster.spec.backup_store)
+    key = encryption_wanted(cluster.spec.backup_recipients) if wanted else None
+    options = ResetOptions(no_backup, split_names(lost), key, dry_run)
+    with run_view(output) as view:
+        done = reset(cluster, options, view, confirm=confirm_by_name(view, cluster.name, confirm))
+    print_result(
+        output,
+        reset_summary(inventory, cluster.name, done),
+        changed=done.done,
+        backup=done.backup,
+        directory=done.directory,
+    )

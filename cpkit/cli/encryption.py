@@ -1,0 +1,125 @@
+"""cpkit encryption."""
+
+import json
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from cpkit.cli.backup_options import RecipientOption, StoreOption
+from cpkit.cli.options import (
+    MANUAL,
+    AskBecomePassOption,
+    DryRunOption,
+    InventoryOption,
+    OutputOption,
+    YesOption,
+    confirm_with,
+    echo,
+    examples,
+    load_cluster,
+    new_app,
+    print_result,
+    run_view,
+)
+from cpkit.errors import Exit
+
+if TYPE_CHECKING:
+    from cpkit.operations.rotate_encryption_key import EncryptionStatus
+
+
+OTHER_KEY = f"{MANUAL}/encrypt-data/#rotating-a-decryption-key"  # where kubeadm runs the API servers
+encryption_app = new_app("Inspect or rotate the key that encrypts Secrets in etcd.")
+
+
+@encryption_app.command(
+    name="status",
+    epilog=examples(
+        "cpkit encryption status -i prod",
+        "cpkit encryption status -i prod -o json",
+        note="Exit codes: 0 consistent, 3 nodes or objects use different keys, 4 unknown.",
+    ),
+)
+def status_(
+    inventory: InventoryOption,
+    *,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Show the encryption keys on each node.
+
+    The output also shows whether each API server has loaded its keys, and how many objects in etcd use each key.
+    """
+    from cpkit.operations.rotate_encryption_key import encryption_status
+    from cpkit.output.encryption import encryption_json, encryption_text
+
+    found = encryption_status(load_cluster(inventory, ask_become_pass, instead=OTHER_KEY))
+    code, problems = _judge_encryption(found)
+    if output == "json":
+        echo(json.dumps({**encryption_json(found), "problems": problems}, indent=2))
+    else:
+        echo(encryption_text(found, problems))
+    raise typer.Exit(code)
+
+
+@encryption_app.command(
+    epilog=examples(
+        "cpkit encryption rotate -i prod --dry-run",
+        "cpkit encryption rotate -i prod --yes",
+        "cpkit encryption rotate -i prod --store /srv/backups --recipient age1…",
+    )
+)
+def rotate(
+    inventory: InventoryOption,
+    *,
+    store: StoreOption = "",
+    recipient: RecipientOption = None,
+    no_backup: Annotated[
+        bool, typer.Option("--no-backup", help="Remove the old key without taking a new backup.")
+    ] = False,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Rotate the encryption key and re-encrypt all encrypted objects, without restarts.
+
+    The old key is removed last: after every API server uses the new key, no raw value in etcd is encrypted with the old
+    key, and a new backup has been taken. Earlier backups still need the old key, and they contain it.
+
+    To resume an interrupted run, run the same command again. It continues with the same new key.
+    """
+    from cpkit.cli.backup_options import encryption_wanted, store_location_of
+    from cpkit.operations.rotate_encryption_key import EncryptionOptions, format_key_plan, rotate_encryption_key
+    from cpkit.output.encryption import key_rotation_summary
+    from cpkit.output.results import DRY_RUN
+
+    cluster = load_cluster(inventory, ask_become_pass, instead=OTHER_KEY)
+    wanted = not no_backup and not dry_run and bool(store or cluster.spec.backup_store)
+    key = encryption_wanted(cluster.spec.backup_recipients, recipient) if wanted else None
+    location = store_location_of(store, cluster.spec) if wanted else ""
+    with run_view(output) as view:
+        options = EncryptionOptions(location, no_backup, key, dry_run)
+        done = rotate_encryption_key(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    plan = format_key_plan(cluster.name, done.plan)
+    text = f"{plan}{DRY_RUN}" if dry_run else key_rotation_summary(cluster.name, done)
+    fields: dict[str, Any] = {"stored": done.stored, "availability": done.availability, "backup": done.backup}
+    fields |= {"written": done.written, "rate": round(done.rate), "failed": done.failed, "seconds": done.seconds}
+    print_result(output, text, key=done.plan.new.name, dry_run=dry_run, **fields)
+
+
+def _judge_encryption(found: "EncryptionStatus") -> tuple[int, list[str]]:
+    """The exit code, and every problem."""
+    readings = list(found.readings.values())
+    unknown = [f"{each.node}: unknown: {each.error}" for each in readings if each.error]
+    unknown += [f"{each.node}: its API server does not answer" for each in readings if not (each.error or each.loaded)]
+    unknown += [f"objects were not counted: {found.counted}"] if found.counted else []
+    known = [each for each in readings if each.configuration]
+    wrong = [f"{each.node}: the API server uses another file" for each in known if each.loaded and not each.in_use]
+    if len({each.digest for each in known}) > 1:
+        wrong.append("the nodes' files differ; continue with: cpkit encryption rotate")
+    elif known and known[0].configuration:
+        first, *others = known[0].configuration.names
+        wrong += [f"old keys are still there: {', '.join(others)}"] if others else []
+        for resource, names in found.stored.items():
+            wrong += [f"{number} {resource} use {name}" for name, number in names.items() if name != first]
+    return (Exit.REFUSED if wrong else Exit.UNKNOWN if unknown else Exit.OK), [*wrong, *unknown]

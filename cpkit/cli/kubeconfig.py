@@ -1,0 +1,80 @@
+"""cpkit kubeconfig."""
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cpkit.cli.options import (
+    AskBecomePassOption,
+    InventoryOption,
+    KubeconfigOption,
+    MergeOption,
+    OutputOption,
+    examples,
+    load_cluster,
+    new_app,
+    print_result,
+)
+from cpkit.errors import UsageError
+
+if TYPE_CHECKING:
+    from cpkit.inventory.trust import Issuer
+
+
+kubeconfig_app = new_app()
+
+
+@kubeconfig_app.command(
+    epilog=examples(
+        "cpkit kubeconfig -i prod",
+        "cpkit kubeconfig -i prod --kubeconfig ~/.kube/config --merge",
+        "cpkit kubeconfig -i prod --oidc --scope groups",
+    )
+)
+def kubeconfig(
+    inventory: InventoryOption,
+    *,
+    kubeconfig: KubeconfigOption = None,
+    merge: MergeOption = False,
+    oidc: Annotated[
+        bool, typer.Option("--oidc", help="Write a kubeconfig for users who log in through OIDC with kubelogin.")
+    ] = False,
+    issuer: Annotated[
+        str, typer.Option("--issuer", metavar="URL", help="With --oidc, the issuer to use if there are several.")
+    ] = "",
+    scope: Annotated[
+        list[str] | None, typer.Option("--scope", help="With --oidc, a scope to request. Can be repeated.")
+    ] = None,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Copy the current admin kubeconfig from the control plane to this machine.
+
+    Use this command on a new workstation, or when the certificate in your kubeconfig has expired.
+    """
+    from cpkit.kube import PEOPLE, check_kubeconfig_path, default_kubeconfig_path, write_kubeconfig, write_login
+
+    if not oidc and (issuer or scope):
+        raise UsageError("--issuer and --scope are for a kubeconfig of people", hint="Add --oidc.")
+    cluster = load_cluster(inventory, ask_become_pass)
+    path = kubeconfig or default_kubeconfig_path(f"{cluster.name}-{PEOPLE}" if oidc else cluster.name)
+    if oidc:
+        chosen = _choose_issuer(cluster.spec.login_issuers, issuer)
+        check_kubeconfig_path(path, cluster.name, merge=merge, user=PEOPLE)
+        write_login(cluster, chosen, scope or (), path, merge=merge)
+        then = "kubectl krew install oidc-login\n  kubectl auth whoami"
+    else:
+        check_kubeconfig_path(path, cluster.name, merge=merge)
+        write_kubeconfig(cluster, path, merge=merge)
+        then = "kubectl get nodes"
+    print_result(output, f"Next:\n  export KUBECONFIG={path}\n  {then}", kubeconfig=path)
+
+
+def _choose_issuer(issuers: "tuple[Issuer, ...]", url: str) -> "Issuer":
+    if not issuers:
+        raise UsageError("the inventory has no OIDC issuer", hint="Set kube_apiserver_authentication: docs/login.md")
+    found = [each for each in issuers if url in {"", each.url}]
+    if len(found) != 1:
+        text = f"{url} is no issuer of the inventory" if url else "the inventory has several issuers"
+        raise UsageError(text, hint=f"Name one with --issuer: {', '.join(each.url for each in issuers)}")
+    return found[0]

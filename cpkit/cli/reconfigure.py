@@ -1,0 +1,117 @@
+"""cpkit plan and reconfigure."""
+
+import json
+from typing import Annotated
+
+import typer
+
+from cpkit.cli.options import (
+    MANUAL,
+    AllowDegradedOption,
+    AskBecomePassOption,
+    DryRunOption,
+    InventoryOption,
+    OutputOption,
+    YesOption,
+    confirm_with,
+    echo,
+    examples,
+    load_cluster,
+    new_app,
+    print_result,
+    run_view,
+    split_names,
+)
+from cpkit.errors import Exit
+
+plan_app = new_app()
+PlanOnlyOption = Annotated[
+    list[str] | None, typer.Option("--only", metavar="NODE[,NODE]", help="Compare only these nodes.")
+]
+
+
+@plan_app.command(
+    epilog=examples(
+        "cpkit plan -i prod",
+        "cpkit plan -i prod --only cp1",
+        "cpkit plan -i prod -o json",
+        note="Exit codes: 0 no drift, 3 the cluster does not exist, 4 unknown, 5 drift found.",
+    )
+)
+def plan(
+    inventory: InventoryOption,
+    *,
+    only: PlanOnlyOption = None,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Show drift between the inventory and the nodes, which `cpkit reconfigure` would correct.
+
+    The Ansible roles run in check mode, so nothing is changed. The comparison covers everything that they install:
+    files, systemd units, flags of running processes, binaries, and certificates.
+    """
+    from cpkit.operations.reconfigure import ReconfigureOptions, preview_changes
+    from cpkit.output.reconfigure import drift_json, drift_page
+    from cpkit.output.terminal import Terminal
+
+    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm upgrade diff, on a control-plane node")
+    with run_view() as view:
+        found = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
+    if output == "json":
+        echo(json.dumps(drift_json(found), indent=2))
+    else:
+        Terminal().print(drift_page(found), soft_wrap=True)
+    raise typer.Exit(Exit.DIFFERENT if found.drifted else 0)
+
+
+reconfigure_app = new_app()
+OnlyOption = Annotated[list[str] | None, typer.Option("--only", metavar="NODE[,NODE]", help="Change only these nodes.")]
+
+
+@reconfigure_app.command(
+    epilog=examples(
+        "cpkit plan -i prod",
+        "cpkit reconfigure -i prod --dry-run",
+        "cpkit reconfigure -i prod --yes",
+        "cpkit reconfigure -i prod --only cp1",
+    )
+)
+def reconfigure(
+    inventory: InventoryOption,
+    *,
+    only: OnlyOption = None,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    allow_degraded: AllowDegradedOption = False,
+    remove_timers: Annotated[
+        bool,
+        typer.Option(
+            "--remove-timers", help="Remove the certificate and backup timers that an earlier release installed."
+        ),
+    ] = False,
+    ask_become_pass: AskBecomePassOption = False,
+    output: OutputOption = "table",
+) -> None:
+    """Apply inventory changes to a running cluster, such as flags, SANs, and etcd, HAProxy, or kubelet settings.
+
+    Edit the inventory, review `cpkit plan`, and then run this command. Only services whose files changed are restarted.
+    cpkit changes one node at a time, with health checks in between, and leaves the etcd leader for last. If a node does
+    not become healthy, cpkit restores its previous files and stops.
+
+    The first Ctrl-C stops the run after the current node. To resume, run the same command again.
+    """
+    from cpkit.operations.reconfigure import ReconfigureOptions, reconfigure
+    from cpkit.output.reconfigure import reconfigure_summary
+
+    cluster = load_cluster(
+        inventory, ask_become_pass, instead=f"{MANUAL}/kubeadm/kubeadm-reconfigure/", kubespray="upgrade-cluster.yml"
+    )
+    options = ReconfigureOptions(split_names(only), dry_run, allow_degraded, remove_timers)
+    with run_view(output) as view:
+        done = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    fields = {"changed": len(done.plan.changes) if done.turns or done.seconds else 0, "availability": done.availability}
+    turns = [str(turn) for turn in done.turns]
+    text = reconfigure_summary(inventory, done, dry_run=dry_run)
+    print_result(output, text, **fields, turns=turns, dry_run=dry_run, directory=done.directory)
+    if done.plan.refusals:
+        raise typer.Exit(Exit.REFUSED)

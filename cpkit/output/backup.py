@@ -1,0 +1,177 @@
+"""Format backups and the results of backup and restore commands."""
+
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from shlex import quote
+from typing import Any
+
+from rich.table import Table
+
+from cpkit.backup.archive import Manifest, Verification
+from cpkit.backup.catalog import Catalog, Trust
+from cpkit.backup.store import Store
+from cpkit.backup.take import BackupResult
+from cpkit.inventory.cluster import Cluster
+from cpkit.operations.backup import PrunePlan
+from cpkit.operations.restore.restore import RestoreResult
+from cpkit.output.terminal import Terminal
+
+OPENED = """
+{name} is served until Ctrl-C. In another terminal:
+
+  export BACKUP={kubeconfig}
+  kubectl --kubeconfig $BACKUP get all --all-namespaces
+"""
+
+
+def backup_summary(result: BackupResult, store: str) -> str:
+    manifest = result.manifest
+    key = {"recipients": " --identity FILE", "passphrase": " --passphrase-file FILE"}.get(manifest.encryption, "")
+    lines = [
+        "",
+        f"{manifest.name}: {_format_keys(manifest)}, {format_size(manifest.size)}, {_format_encryption(manifest)}",
+        f"from {manifest.source.node} in {result.seconds:.1f} s, {result.rate / 1e6:.0f} MB/s, into {store}",
+    ]
+    if not manifest.source.quorum:
+        lines.append("The cluster has no quorum: this is the data of one member, and may lack the last writes.")
+    lines += [f"Without {text}" for text in manifest.without]
+    lines += [
+        "",
+        f"Next: cpkit backup verify {manifest.name} --store {quote(str(store))}{key}",
+        f"Run directory: {result.directory}",
+    ]
+    return "\n".join(lines)
+
+
+def catalog_text(found: Catalog, store: Store, trust: Trust) -> str:
+    encryption = {"recipients": "key", "passphrase": "passphrase", "none": "NO"}
+    rows = [
+        (
+            each.name,
+            format_age(each.created),
+            format_size(each.size),
+            encryption[each.encryption],
+            format_age(each.verified.at) if each.verified else "never",
+            format_age(each.proven.at) if each.proven else "never",
+            *(["yes" if trust.accepts(each) else "NO"] if trust.signers else []),
+        )
+        for each in found.backups
+    ]
+    columns = ("NAME", "AGE", "SIZE", "ENCRYPTED", "VERIFIED", "DRILLED", *(["SIGNED"] if trust.signers else []))
+    lines = [table(columns, rows) if rows else f"{store} holds no backup."]
+    lines += [f"broken: {text}" for text in found.broken]
+    lines += [f"incomplete: {name}" for name in found.leftovers]
+    return "\n".join(lines)
+
+
+def backup_text(manifest: Manifest, trust: Trust) -> str:
+    versions = f"Kubernetes {manifest.kubernetes}, etcd {manifest.etcd}, storage {manifest.storage_version}"
+    rows = {
+        "name": manifest.name,
+        "cluster": f"{manifest.cluster} ({manifest.cluster_id})",
+        "created": f"{_format_time(manifest.created)}, {format_age(manifest.created)} ago",
+        "revision": manifest.revision,
+        "keys": "not counted" if manifest.keys is None else manifest.keys,
+        "versions": versions,
+        "nodes": ", ".join(f"{name} {address}" for name, address in manifest.nodes.items()),
+        "from": f"{manifest.source.node}, {'with' if manifest.source.quorum else 'without'} quorum",
+        "size": format_size(manifest.size),
+        "encrypted": _format_encryption(manifest),
+        "signed": trust.describe(manifest),
+        "verified": _format_check(manifest.verified),
+        "drilled": _format_check(manifest.proven),
+    }
+    return "\n".join(f"{name:11}{value}" for name, value in rows.items())
+
+
+def _format_keys(manifest: Manifest) -> str:
+    return f"revision {manifest.revision}, {'keys not counted' if manifest.keys is None else f'{manifest.keys} keys'}"
+
+
+def verification_text(result: dict[str, Any], manifest: Manifest, trust: Trust) -> str:
+    if not result["sound"]:
+        return f"✗ {manifest.name}: {result['problem']}" + (f"\n  {result['hint']}" if result["hint"] else "")
+    drill = result["drill"]
+    if drill is None:
+        origin = trust.describe(manifest)
+        if manifest.encryption == "none" and not manifest.signer:
+            origin += " and not encrypted, so anybody may have written it"
+        return f"● {manifest.name} is intact: {_format_keys(manifest)}, {format_size(manifest.size)}, {origin}"
+    compared = "no hash to compare" if drill["hash"] is None else f"HashKV {drill['hash']:08x} as on the members"
+    return (
+        f"● {manifest.name} was restored in {drill['seconds']:.1f} s, from the store to a ready API server\n"
+        f"  revision {drill['revision']}, {compared}\n"
+        f"  {drill['keys']} keys of {drill['resources']} resources, {drill['secrets']} Secrets decrypted\n"
+        f"  {trust.describe(manifest)}"
+    )
+
+
+def prune_text(plan: PrunePlan, trust: Trust) -> str:
+    rows = [
+        (
+            "keep" if reasons else "delete",
+            each.name,
+            format_age(each.created),
+            ", ".join(reasons),
+            "" if trust.accepts(each) else "no valid signature",
+        )
+        for each, reasons in plan.backups
+    ]
+    lines = [table(("", "NAME", "AGE", "KEPT AS", ""), rows)] if rows else ["There is no backup."]
+    lines += [f"delete  {name}, left over from an interrupted upload" for name in plan.leftovers]
+    lines += [f"keep    {name}: the backup may be in progress" for name in plan.uploads]
+    lines += [f"keep    broken: {text}" for text in plan.broken]
+    return "\n".join(lines)
+
+
+def _format_encryption(manifest: Manifest) -> str:
+    if manifest.encryption == "none":
+        return "NOT encrypted"
+    to = ", ".join(manifest.recipients)
+    return "encrypted with a passphrase" if manifest.encryption == "passphrase" else f"encrypted to {to}"
+
+
+def _format_check(check: Verification | None) -> str:
+    if check is None:
+        return "never"
+    took = f", restored in {check.drill.seconds:.1f} s" if check.drill else ""
+    return f"{_format_time(check.at)} by {check.by}{took}"
+
+
+def _format_time(at: datetime) -> str:
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def format_size(count: int) -> str:
+    return f"{count / 1e6:.1f} MB" if count >= 1e5 else f"{count} B"
+
+
+def format_age(at: datetime) -> str:
+    """Format how long ago it was, in one unit."""
+    seconds = int((datetime.now(UTC) - at).total_seconds())
+    if seconds < 0:
+        return "in the future"
+    units = ((86400, "d"), (3600, "h"), (60, "min"))
+    return next((f"{seconds // unit} {name}" for unit, name in units if seconds >= unit), f"{seconds} s")
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Draw a table whose columns are never cut."""
+    drawn = Table(*columns, box=None, pad_edge=False, padding=(0, 2, 0, 0))
+    for row in rows:
+        drawn.add_row(*row)
+    console = Terminal(width=400, no_color=True)
+    with console.capture() as captured:
+        console.print(drawn)
+    return "\n".join(line.rstrip() for line in captured.get().splitlines())
+
+
+def restore_summary(cluster: Cluster, done: RestoreResult, fresh: str) -> str:
+    lines = [
+        f"\n{cluster.name} is restored from {done.backup} and healthy. {done.seconds:.1f} s",
+        f"  revision {done.revision} in the backup, {done.now} now; clients relist",
+    ]
+    lines += [f"  API during the restore: {done.availability}"] if done.availability else []
+    lines += [f"  the old data is kept in {place}" for place in done.aside]
+    lines.append(f"  new backup: {fresh}" if fresh else "  Take a new backup: cpkit backup etcd")
+    return "\n".join([*lines, f"Run directory: {done.directory}"])
