@@ -23,15 +23,15 @@ node_address: "{{ ansible_host | default(inventory_hostname) }}"
 # Derived values.
 cluster__kubernetes: "{{ cluster_kubernetes_version }}"
 # Until an upgrade is finalized, nodes keep their kubelet version, and cpkit does not let new hosts join.
-cluster__kubelet: "{{ (cluster_emulated_version and lock__node.kubelet) or cluster__kubernetes }}"
+cluster__kubelet: "{{ (cluster_emulated_version and host_facts.kubelet) or cluster__kubernetes }}"
 # The first release installed control planes without kubelets. They stay that way unless `cpkit bootstrap --kubelets` sets
 # cluster_add_kubelets. New nodes match the existing ones.
 cluster__without_kubelet: >-
   {{ inventory_hostname in groups['control_plane'] and not cluster_add_kubelets | default(false) | bool
-     and (lock__node.without_kubelet
-          or not lock__node.established
-             and groups['control_plane'] | map('extract', hostvars) | selectattr('lock__node', 'defined')
-                 | map(attribute='lock__node.without_kubelet') is any) }}
+     and (host_facts.without_kubelet
+          or not host_facts.established
+             and groups['control_plane'] | map('extract', hostvars) | selectattr('host_facts', 'defined')
+                 | map(attribute='host_facts.without_kubelet') is any) }}
 cluster__etcd: "{{ lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version, etcd=cluster_etcd_version) }}"
 cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
 # A restore must not depend on a runtime or a registry, because the registry may run in the cluster being restored.

@@ -31,4 +31,4 @@
         rollout_what: HAProxy or keepalived
         rollout_restart: [haproxy, keepalived]
         load_balancer__authority: >-
-          {{ hostvars[node_present | default(groups['control_plane']) | first].lock__node.files['/etc/kubernetes/pki/ca.crt'] }}
+          {{ hostvars[node_present | default(groups['control_plane']) | first].host_facts.files['/etc/kubernetes/pki/ca.crt'] }}

@@ -134,7 +134,7 @@ def test_containerd_reaches_registries_through_a_proxy_and_the_cluster_without(
         "containerd_images": [],
         "containerd_http_proxy": proxy,
         "containerd_no_proxy": [".intra.example.org"] if proxy else [],
-        "lock__node": {"no_proxy": of_the_machine},
+        "host_facts": {"no_proxy": of_the_machine},
     }
     write_units(tmp_path, {"containerd": "containerd"}, variables)
     lines = (tmp_path / "containerd.service.j2").read_text().splitlines()

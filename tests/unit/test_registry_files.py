@@ -16,7 +16,7 @@ PULL = ["pull", "resolve"]
 def render(mirrors: dict[str, str], cas: dict[str, str], there: list[str], *logins: str) -> dict[str, dict[str, Any]]:
     template = Environment(trim_blocks=True, autoescape=False).from_string(TEMPLATE.read_text())  # noqa: S701 - no HTML
     variables = {"containerd_registry_mirrors": mirrors, "containerd_registry_cas": cas}
-    text = template.render(variables, containerd_registry_logins=logins, lock__node={"registry_files": there})
+    text = template.render(variables, containerd_registry_logins=logins, host_facts={"registry_files": there})
     return {file["path"].removeprefix(f"{ROOT}/"): file for file in YAML(typ="safe").load(text)}
 
 

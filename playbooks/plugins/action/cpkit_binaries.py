@@ -49,7 +49,7 @@ class ActionModule(ActionBase):
         super().run(tmp, task_vars)
         arguments = self._task.args
         variables = task_vars or {}
-        arch = ARCHITECTURES.get(variables.get("lock__node", {}).get("machine"), host_arch())
+        arch = ARCHITECTURES.get(variables.get("host_facts", {}).get("machine"), host_arch())
         try:
             binaries = find_binaries(arguments, arch, variables)
         except CpkitError as error:

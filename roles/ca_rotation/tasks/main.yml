@@ -2,7 +2,7 @@
 - name: Install the CAs, certificates, and trust bundles
   cpkit_certificates:
     descriptor: "{{ ca_rotation_descriptor }}"
-    held: "{{ lock__node.files }}"
+    held: "{{ host_facts.files }}"
     node: "{{ cluster__certificate_node }}"
     directories:
       - {path: /var/lib/cpkit/rotation, mode: "0700"}

@@ -1,8 +1,8 @@
 ---
 - name: Renew certificates
   cpkit_certificates:
-    authorities: "{{ certificates__signer.lock__node.files }}"
-    held: "{{ lock__node.files }}"
+    authorities: "{{ certificates__signer.host_facts.files }}"
+    held: "{{ host_facts.files }}"
     node: "{{ cluster__certificate_node }}"
     renew:
       everything: "{{ certificates_renew == 'all' }}"

@@ -2,7 +2,7 @@
 - name: Create keys and signing requests
   cpkit_certificates:
     request: "{{ certificates_requested[inventory_hostname] | default([]) }}"
-    held: "{{ lock__node.files }}"
+    held: "{{ host_facts.files }}"
     node: "{{ cluster__certificate_node }}"
   register: certificates__requested
   no_log: true

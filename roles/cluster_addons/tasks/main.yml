@@ -13,7 +13,7 @@
   changed_when: false
   failed_when: cluster_addons__dns.rc != 0 and not ansible_check_mode
   check_mode: false
-  when: not ansible_check_mode or lock__node.started
+  when: not ansible_check_mode or host_facts.started
 
 - name: Compare the add-on objects with the configuration
   ansible.builtin.command:
@@ -27,7 +27,7 @@
   changed_when: cluster_addons__diff.rc == 1
   failed_when: cluster_addons__diff.rc > 1 and not ansible_check_mode # without an API there is nothing to compare
   check_mode: false
-  when: not ansible_check_mode or lock__node.started
+  when: not ansible_check_mode or host_facts.started
 
 - name: Apply the add-on objects
   ansible.builtin.command:
@@ -55,4 +55,4 @@
   changed_when: "'/' in cluster_addons__deleted.stdout"
   failed_when: cluster_addons__deleted.rc != 0 and not ansible_check_mode
   check_mode: false
-  when: cluster_addons__off | length > 0 and lock__node.started
+  when: cluster_addons__off | length > 0 and host_facts.started

@@ -14,5 +14,5 @@
     unit: containerd.service
     # Containers survive a restart. Until the first kubelet starts, any running containerd is the distribution's and has no
     # Pods, so it is always safe to restart.
-    on_change: "{{ cluster__on_change if lock__node.runs_pods else 'restart' }}"
+    on_change: "{{ cluster__on_change if host_facts.runs_pods else 'restart' }}"
     keep: "{{ cluster__keep }}"

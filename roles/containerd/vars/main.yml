@@ -8,7 +8,7 @@ containerd__system_programs:
   containerd: containerd
   runc: runc
   ptp: containernetworking-plugins
-containerd__missing: "{{ containerd__programs | difference(lock__node.programs) | map('extract', containerd__programs) | list }}"
+containerd__missing: "{{ containerd__programs | difference(host_facts.programs) | map('extract', containerd__programs) | list }}"
 containerd__files: "{{ containerd__settings + (containerd__own if cluster__own_runtime else []) + containerd__registries }}"
 containerd__settings:
   - path: /etc/containerd/config.toml
@@ -34,5 +34,5 @@ containerd__archives: >-
      + lookup('cpkit', 'image_files', images=containerd_images) | map('regex_replace', '^', 'images/') | list }}
 # CNI plugins inherit this from containerd, and some of them reach the API through its Service IP.
 containerd__no_proxy: >-
-  {{ ([lock__node.no_proxy] if lock__node.no_proxy else []) + containerd_no_proxy
+  {{ ([host_facts.no_proxy] if host_facts.no_proxy else []) + containerd_no_proxy
      + [cluster_service_cidr, cluster_pod_cidr, cluster__endpoint_host, '.svc', '.' ~ cluster_dns_domain] }}

@@ -40,4 +40,4 @@ etcd__initial_state: new
 # members and backups are not mistaken for its own.
 etcd__token: "{{ cluster_name }}-{{ (pki__authorities.files['/etc/kubernetes/pki/etcd/ca.crt'] | hash('sha256'))[:16] }}"
 etcd__starts_empty: >-
-  {{ cluster__start and not lock__node.started and (etcd__initial_state == 'existing' or not lock__node.established) }}
+  {{ cluster__start and not host_facts.started and (etcd__initial_state == 'existing' or not host_facts.established) }}

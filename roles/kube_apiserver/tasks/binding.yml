@@ -20,7 +20,7 @@
   changed_when: kube_apiserver__binding.rc == 0
   failed_when: false
   check_mode: false
-  when: not ansible_check_mode or lock__node.started
+  when: not ansible_check_mode or host_facts.started
 
 - name: Check that the ClusterRoleBindings exist
   ansible.builtin.assert:

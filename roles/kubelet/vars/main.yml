@@ -9,7 +9,7 @@ kubelet__defaults:
     webhook: {enabled: true}
     x509: {clientCAFile: "{{ kubelet__pki }}/ca.crt"}
   authorization: {mode: Webhook}
-  cgroupDriver: "{{ 'systemd' if lock__node.unified_cgroups else 'cgroupfs' }}"
+  cgroupDriver: "{{ 'systemd' if host_facts.unified_cgroups else 'cgroupfs' }}"
   clusterDNS: ["{{ cluster__dns_address }}"]
   clusterDomain: "{{ cluster_dns_domain }}"
   containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
@@ -18,7 +18,7 @@ kubelet__defaults:
   registerWithTaints: >-
     {{ [{'key': 'node-role.kubernetes.io/control-plane', 'effect': 'NoSchedule'}]
        if inventory_hostname in groups['control_plane'] else [] }}
-  resolvConf: "{{ lock__node.resolv_conf }}"
+  resolvConf: "{{ host_facts.resolv_conf }}"
   tlsCertFile: "{{ kubelet__pki }}/kubelet.crt"
   tlsPrivateKeyFile: "{{ kubelet__pki }}/kubelet.key"
   tlsMinVersion: VersionTLS12

@@ -17,20 +17,20 @@
     etcd_data_dir: "{{ etcd_data_dir | default('/var/lib/etcd') }}"
     paths: "{{ lock_paths }}"
     during_restore: "{{ lock_during_restore }}"
-  register: lock__node
+  register: host_facts # noqa: var-naming[no-role-prefix]
   no_log: true
   failed_when: false
 
 - name: Refuse a host that belongs to another cluster
   ansible.builtin.assert:
-    that: lock__node.other_cluster is not defined
-    fail_msg: "{{ lock__node.msg | default('') }}"
+    that: host_facts.other_cluster is not defined
+    fail_msg: "{{ host_facts.msg | default('') }}"
     quiet: true
   vars: {lock__refusal: refused}
 
 - name: Check that the lock was acquired
   ansible.builtin.assert:
-    that: lock__node.files is defined
-    fail_msg: "{{ lock__node.msg | default('') }}"
+    that: host_facts.files is defined
+    fail_msg: "{{ host_facts.msg | default('') }}"
     quiet: true
   vars: {lock__refusal: locked}

@@ -10,4 +10,4 @@
     unit: cpkit-metrics.service
     absent: "{{ not cluster_metrics_relay }}"
     on_change: restart # nothing in the cluster depends on it
-  when: cluster_metrics_relay or 'cpkit-metrics' in lock__node.own_units
+  when: cluster_metrics_relay or 'cpkit-metrics' in host_facts.own_units

@@ -1,7 +1,7 @@
 ---
 - name: Stop enforcing NetworkPolicies
   ansible.builtin.include_tasks: stop.yml
-  when: not cluster__policies and 'cpkit-policy' in lock__node.own_units and not ansible_check_mode
+  when: not cluster__policies and 'cpkit-policy' in host_facts.own_units and not ansible_check_mode
 
 - name: Configure the NetworkPolicy controller
   cpkit_files:
@@ -18,7 +18,7 @@
     absent: "{{ not cluster__policies }}"
     on_change: restart # the rules stay in place during a restart
   register: network_policy__unit
-  when: cluster__policies or 'cpkit-policy' in lock__node.own_units
+  when: cluster__policies or 'cpkit-policy' in host_facts.own_units
 
 - name: Wait until the NetworkPolicy rules are loaded
   ansible.builtin.command: nft list table ip cpkit-policy

@@ -13,7 +13,7 @@
   when:
     - cluster__with_pods
     - inventory_hostname not in groups['load_balancer'] | default([])
-    - containerd_registry_logins | default({}) | length > 0 or cluster__logins in lock__node.registry_files | default([])
+    - containerd_registry_logins | default({}) | length > 0 or cluster__logins in host_facts.registry_files | default([])
 
 - name: Refuse credentials that the registry rejects
   ansible.builtin.fail:

@@ -2,7 +2,7 @@
 - name: Install CAs, certificates, and kubeconfigs
   cpkit_certificates:
     authorities: "{{ pki__signing }}"
-    held: "{{ lock__node.files }}"
+    held: "{{ host_facts.files }}"
     node: "{{ cluster__certificate_node }}"
     directories: "{{ pki__directories }}"
   register: pki__installed

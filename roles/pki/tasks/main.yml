@@ -1,7 +1,7 @@
 ---
 - name: Read the cluster's CAs, or create them for a new cluster
   cpkit_authorities:
-    nodes: "{{ dict(pki__nodes | zip(pki__nodes | map('extract', hostvars, 'lock__node'))) }}"
+    nodes: "{{ dict(pki__nodes | zip(pki__nodes | map('extract', hostvars, 'host_facts'))) }}"
     joining: "{{ pki__joining }}"
     key_type: "{{ pki_key_type }}"
     ca_days: "{{ pki_ca_days }}"

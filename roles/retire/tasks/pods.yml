@@ -7,7 +7,7 @@
   ansible.builtin.include_role:
     name: network_policy
     tasks_from: stop
-  when: "'cpkit-policy' in lock__node.own_units | default([])"
+  when: "'cpkit-policy' in host_facts.own_units | default([])"
 
 - name: Find the containerd binaries
   ansible.builtin.find:
@@ -46,7 +46,7 @@
   ansible.builtin.command:
     argv: [nft, "add table ip cpkit-pod-guard; delete table ip cpkit-pod-guard"]
   changed_when: true
-  when: "'cpkit-pod-guard' in lock__node.own_units | default([])"
+  when: "'cpkit-pod-guard' in host_facts.own_units | default([])"
 
 - name: List mount points
   ansible.builtin.command: findmnt --raw --noheadings --output TARGET

@@ -11,7 +11,7 @@ retire__running_pods:
   - cpkit-metrics.service
 retire__ctr: "{{ retire__containerd.files[0].path }} --namespace k8s.io"
 # The distribution's containerd keeps running, because other software may use it.
-retire__runtime: "{{ ['containerd.service'] if lock__node.own_runtime | default(false) else [] }}"
+retire__runtime: "{{ ['containerd.service'] if host_facts.own_runtime | default(false) else [] }}"
 retire__runtime_paths:
   - /etc/containerd/config.toml
   - /etc/systemd/system/containerd.service
