@@ -8,7 +8,7 @@
 # make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
 # make versions   which versions are newer than those in cpkit/versions.yml; needs Go
 # make pictures   draws docs/health.svg again
-# make generate   regenerate the reference pages in docs/reference
+# make generate   regenerate role defaults, argument specs, the example inventory, and the pages in docs/reference
 # make docs   build the documentation site in dist/site
 # make clean  take the labs down and remove what make built
 
@@ -105,6 +105,7 @@ pictures: $(VENV)/.installed
 .PHONY: generate docs
 
 generate: $(VENV)/.installed
+	$(BIN)/python -m scripts.variables
 	$(BIN)/python -m scripts.reference
 
 $(VENV)/.docs-installed: $(VENV)/.installed

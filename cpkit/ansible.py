@@ -16,7 +16,7 @@ from typing import Any
 
 from cpkit.errors import CpkitError, Exit, Locked, Refused
 from cpkit.inventory.cluster import Cluster
-from cpkit.inventory.spec import may_be_template
+from cpkit.inventory.secrets import may_be_template
 from cpkit.paths import ansible_root
 from cpkit.processes import die_with_parent
 

@@ -18,8 +18,8 @@ from ruamel.yaml.scalarstring import DoubleQuotedScalarString
 from cpkit.availability import Monitor
 from cpkit.errors import CpkitError, Unreachable, UsageError
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
-from cpkit.inventory.spec import parse_endpoint
 from cpkit.inventory.trust import Issuer
+from cpkit.inventory.validators import parse_endpoint
 from cpkit.pki.certificates import load_pair
 from cpkit.ssh import LARGEST_OUTPUT, Completed, connect, first_answer, read_files
 

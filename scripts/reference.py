@@ -14,7 +14,8 @@ from cpkit.cli.app import COMMAND_GROUPS, app
 from cpkit.errors import Exit
 from cpkit.health import checks, preflight
 from cpkit.inventory import template
-from cpkit.inventory.spec import OF_NEW_CLUSTERS, ClusterSpec, variables_schema
+from cpkit.inventory.schema import variables_schema
+from cpkit.inventory.spec import OF_NEW_CLUSTERS, ClusterSpec, section_of
 from cpkit.operator import metrics as operator_metrics
 from cpkit.output import metrics as health_metrics
 from tests.unit.health_snapshots import captured
@@ -95,19 +96,6 @@ def _parameter(parameter: Any, context: typer.Context) -> tuple[str, str]:
     return code_list(names), " ".join(sentences).replace("|", "&#124;")
 
 
-# Headings by the first word of a variable's name. Any other first word is its own heading.
-SECTIONS = {
-    "cluster": "Cluster",
-    "artifacts": "Binaries",
-    "pki": "Keys and certificates",
-    "kube": "Kubernetes components",
-    "kubelet": "Kubernetes components",
-    "kubeadm": "kubeadm clusters",
-    "load": "Load balancers",
-    "backup": "Backups",
-}
-
-
 def variables_page() -> Blocks:
     yield "# Inventory variables"
     yield (
@@ -118,18 +106,11 @@ def variables_page() -> Blocks:
     schema = variables_schema()
     sections = defaultdict(list)
     for name in schema["properties"]:
-        sections[_variable_section(name)].append(name)
+        sections[section_of(name).title if name in ClusterSpec.model_fields else "SSH and host variables"].append(name)
     for title, names in sections.items():
         yield f"## {title}"
         for name in names:
             yield from _variable(name, schema["properties"][name], required=name in schema["required"])
-
-
-def _variable_section(name: str) -> str:
-    if name not in ClusterSpec.model_fields:
-        return "SSH and host variables"
-    prefix = name.partition("_")[0]
-    return SECTIONS.get(prefix, prefix)
 
 
 def _variable(name: str, schema: Schema, *, required: bool) -> Blocks:

@@ -16,7 +16,7 @@ from pydantic import AfterValidator, TypeAdapter, ValidationError
 
 from cpkit.errors import CpkitError, Exit
 from cpkit.inventory.spec import Name as ClusterName
-from cpkit.inventory.spec import NodeName, parse_endpoint
+from cpkit.inventory.validators import NodeName, parse_endpoint
 
 T = TypeVar("T")
 

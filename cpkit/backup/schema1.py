@@ -33,7 +33,7 @@ from cpkit.backup.archive import (
 from cpkit.backup.keys import DecryptWith, Passphrase, decrypt, decryption_keys
 from cpkit.backup.passphrase import Readable, Writable, decrypt_with_passphrase
 from cpkit.inventory.spec import Name as ClusterName
-from cpkit.inventory.spec import NodeName
+from cpkit.inventory.validators import NodeName
 
 SNAPSHOT, MANIFEST = "snapshot.db", "manifest.json"
 ALL = "(all)"  # stands for every resource, until the archive is read

@@ -18,7 +18,7 @@ from cpkit.backup.archive import (
 )
 from cpkit.errors import UsageError
 from cpkit.inventory.cluster import Node, SshTarget
-from cpkit.inventory.spec import store_location
+from cpkit.inventory.validators import store_location
 from cpkit.ssh import connect
 
 if TYPE_CHECKING:

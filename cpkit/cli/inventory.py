@@ -191,6 +191,6 @@ def schema(
     hosts: Annotated[bool, typer.Option("--hosts", help="Print the schema for hosts.yml instead.")] = False,
 ) -> None:
     """Print the JSON Schema for group_vars/all.yml, with the description, type, and default of every variable."""
-    from cpkit.inventory.spec import hosts_schema, variables_schema
+    from cpkit.inventory.schema import hosts_schema, variables_schema
 
     echo(json.dumps(hosts_schema() if hosts else variables_schema(), indent=2))

@@ -2,11 +2,9 @@
 
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
 
-from cpkit.inventory.spec import API_PORT, ClusterSpec
-
-Role = Literal["control_plane", "load_balancer", "worker"]
+from cpkit.inventory.spec import ClusterSpec, Role
+from cpkit.inventory.validators import API_PORT
 
 
 @dataclass(frozen=True)

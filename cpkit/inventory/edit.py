@@ -11,8 +11,9 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from cpkit.errors import CpkitError, UsageError
-from cpkit.inventory.cluster import Cluster, Role
+from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_draft, load_inventory
+from cpkit.inventory.spec import Role
 from cpkit.inventory.template import literal
 from cpkit.paths import replace_file
 

@@ -4,14 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cpkit.inventory.cluster import Role
-from cpkit.inventory.spec import ConnectionSpec
-
-_CONCERNED: dict[str, tuple[Role, ...]] = {
-    "cluster_": ("control_plane", "load_balancer", "worker"),
-    "load_balancer_": ("load_balancer",),
-    **dict.fromkeys(("pki_", "containerd_", "kubelet_", "kube_proxy_", "kubeadm_"), ("control_plane", "worker")),
-}
+from cpkit.inventory.spec import ConnectionSpec, Role
 
 
 @dataclass(frozen=True, order=True)
@@ -59,11 +52,6 @@ class Host:
     def connection(self) -> dict[str, Any]:
         """What is set of the variables that say how to reach it."""
         return {name: self.values[name] for name in ConnectionSpec.model_fields if self.values.get(name) is not None}
-
-
-def concerned_roles(variable: str) -> tuple[Role, ...]:
-    """The roles of the machines that a variable means something to."""
-    return next((roles for prefix, roles in _CONCERNED.items() if variable.startswith(prefix)), ("control_plane",))
 
 
 def origin(value: object) -> Place | None:

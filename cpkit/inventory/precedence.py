@@ -6,9 +6,9 @@ The group wins, unlike in Ansible's default order and in cpkit's releases before
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from cpkit.inventory.hosts import Host, concerned_roles
+from cpkit.inventory.hosts import Host
 from cpkit.inventory.secrets import shown
-from cpkit.inventory.spec import ClusterSpec
+from cpkit.inventory.spec import ClusterSpec, section_of
 
 _SHOWN_LENGTH = 60  # characters of a value in a warning
 
@@ -36,7 +36,7 @@ def settle(hosts: Sequence[Host], losers: Mapping[str, Host], encrypted: Collect
     A cluster-wide variable has one value. If only the groups' `vars` make it differ, group_vars/all stays in effect.
     """
     for name in ClusterSpec.model_fields if losers else ():
-        concerned = [host for host in hosts if host.role in concerned_roles(name)]
+        concerned = [host for host in hosts if host.role in section_of(name).hosts]
         if _agree(name, concerned) or not _agree(name, [losers.get(host.name, host) for host in concerned]):
             continue
         for host in concerned:

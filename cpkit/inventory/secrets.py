@@ -8,7 +8,6 @@ from typing import Any
 from jinja2 import Environment, TemplateSyntaxError, nodes
 
 from cpkit.errors import without_secrets
-from cpkit.inventory.spec import may_be_template
 from cpkit.inventory.vault import HIDDEN, hide
 
 LOGINS = "containerd_registry_logins"
@@ -24,6 +23,11 @@ _EMBEDDED = re.compile(
 )
 _REFERENCE = re.compile(r"""(\w+)(?=((?:\.\w+|\[['"][\w-]+['"]\])*))""")  # a name, and the keys after it
 _URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
+
+
+def may_be_template(text: str) -> bool:
+    """Whether Ansible might evaluate a string: Jinja's delimiters start with `{`; `#jinja2:` sets others."""
+    return "{" in text or "#" in text
 
 
 def is_secret(name: object) -> bool:

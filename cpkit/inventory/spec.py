@@ -1,11 +1,14 @@
-"""The variables of a cluster, validated."""
+"""The definition of every inventory variable.
+
+`make generate` derives role defaults, argument specs, the example inventory, and the reference page from it.
+"""
 
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import IPv4Address, IPv4Network, ip_address
-from typing import Annotated, Any, Literal
-from urllib.parse import urlsplit
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from pydantic import (
     AfterValidator,
@@ -13,28 +16,38 @@ from pydantic import (
     BeforeValidator,
     ConfigDict,
     Field,
-    TypeAdapter,
     ValidationInfo,
-    WithJsonSchema,
     field_validator,
     model_validator,
 )
 
-from cpkit.binaries.images import Image
 from cpkit.errors import CpkitError
 from cpkit.inventory.trust import AUTHENTICATOR, Issuer, authenticator, authenticators, authority, public_key
+from cpkit.inventory.validators import (
+    API_PORT,
+    MAX_PORT,
+    audit_policy,
+    data_directory,
+    dns_name,
+    image,
+    login,
+    member_url,
+    minor_text,
+    name_or_address,
+    node_name,
+    parse_endpoint,
+    recipient,
+    require_prefix,
+    store_location,
+    typed_fields,
+    written,
+)
 from cpkit.versions import AUTO, Version, version_table
 
-MAX_PORT = 65535
 # What a new inventory switches on. One that does not name these keeps its cluster as it is.
 OF_NEW_CLUSTERS = dict.fromkeys(("cluster_network_policy", "cluster_metrics_server", "cluster_metrics_relay"), True)
 # No API server may have these alone or change them: Services and tokens depend on them.
 SHARED_API_FLAGS = ("service-cluster-ip-range", "service-account-issuer")
-API_PORT = 6443
-STORES = "an absolute path, sftp://user@host/path or s3://bucket/prefix?endpoint=https://…&region=…"
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.IGNORECASE)
-_NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*")
-_NAME_LENGTH = 253
 # Service networks: kube-apiserver takes 20 bits of addresses at most; below 16 addresses there is no room for the
 # cluster's own Services. Pod networks: every node takes a /24 of them, and 2^16 of these is Kubernetes' bound.
 _SERVICE_PREFIXES = range(12, 29)
@@ -42,167 +55,69 @@ _POD_PREFIXES = range(8, 25)
 EMULATED_BEHIND = 3  # minors that Kubernetes can emulate back
 
 
-def written(value: object) -> object:
-    """A network as text or as itself; a bare number would be taken for an address."""
-    if isinstance(value, bool | int | float | bytes):
-        raise ValueError(f"{value!r} is not an IPv4 network, for example 10.96.0.0/12")  # noqa: TRY004 - pydantic collects these
-    return value
+Role = Literal["control_plane", "load_balancer", "worker"]
+ROLES: tuple[Role, ...] = get_args(Role)
+_KUBERNETES_NODES: tuple[Role, ...] = ("control_plane", "worker")
 
 
-def minor_text(value: object) -> object:
-    """A minor as text; bare, YAML takes 1.40 for the number 1.4."""
-    if isinstance(value, int | float):
-        raise ValueError(f'{value!r} is a number; write the minor in quotes, as "1.36"')  # noqa: TRY004 - pydantic collects these
-    if isinstance(value, str) and value and not re.fullmatch(r"[0-9]+\.[0-9]+", value):
-        raise ValueError(f"{value!r} is not a minor version, for example 1.36")
-    return value
+@dataclass(frozen=True)
+class Section:
+    """The variables that share a prefix."""
+
+    title: str
+    hosts: tuple[Role, ...] = ("control_plane",)  # all hosts in these groups must have the same values
 
 
-def node_name(text: str) -> str:
-    """The name of a machine, which is also its Node's."""
-    if not _NODE_NAME.fullmatch(text):
-        raise ValueError(f"{text!r} cannot name a node; use a-z, 0-9, - and . as in host names")
-    return text
+SECTIONS = {
+    "cluster": Section("Cluster", ROLES),
+    "artifacts": Section("Binaries"),
+    "pki": Section("Keys and certificates", _KUBERNETES_NODES),
+    "etcd": Section("etcd"),
+    "kube_apiserver": Section("kube-apiserver"),
+    "kube_controller_manager": Section("kube-controller-manager"),
+    "kube_scheduler": Section("kube-scheduler"),
+    "containerd": Section("containerd", _KUBERNETES_NODES),
+    "kubelet": Section("Kubelets", _KUBERNETES_NODES),
+    "kube_proxy": Section("kube-proxy", _KUBERNETES_NODES),
+    "kubeadm": Section("kubeadm clusters", _KUBERNETES_NODES),
+    "load_balancer": Section("Load balancers", ("load_balancer",)),
+    "backup": Section("Backups"),
+}
 
 
-def is_member_url(text: str) -> bool:
-    """Whether cpkit can ask an etcd there: by TLS, and not by IPv6."""
-    return bool(re.fullmatch(r"https://[A-Za-z0-9.-]+:[0-9]+", text))
+def prefix_of(variable: str) -> str:
+    """Return a variable's key in SECTIONS."""
+    prefixes = [prefix for prefix in SECTIONS if variable.startswith(f"{prefix}_")]
+    if not prefixes:
+        raise LookupError(f"{variable} has no section: add its prefix to SECTIONS in {__file__}")
+    return max(prefixes, key=len)
 
 
-def member_url(text: str) -> str:
-    """Where an etcd serves its clients."""
-    if not is_member_url(text):
-        raise ValueError(f"{text!r} is not https://HOST:PORT")
-    parse_endpoint(text.removeprefix("https://"))
-    return text
+def section_of(variable: str) -> Section:
+    return SECTIONS[prefix_of(variable)]
 
 
-def dns_name(text: str) -> str:
-    """A name as DNS has them."""
-    labels = text.split(".")
-    digits = labels[-1].isdigit()  # such a name is meant as an address
-    if len(text) > _NAME_LENGTH or digits or not all(_LABEL.fullmatch(label) for label in labels):
-        raise ValueError(f"{text!r} is no DNS name")
-    return text
+@dataclass(frozen=True)
+class Hint:
+    """Annotation: what to tell a user whose value does not match the variable's pattern."""
+
+    text: str
 
 
-def name_or_address(text: str) -> str:
-    """What a certificate may be issued for: a DNS name, with or without a wildcard, or an IP address."""
-    try:
-        return str(ip_address(text))
-    except ValueError:
-        pass
-    try:
-        return dns_name(text.removeprefix("*.")) and text
-    except ValueError:
-        raise ValueError(f"{text!r} is neither a DNS name nor an IP address") from None
+@dataclass(frozen=True)
+class UsedBy:
+    """Annotation: the Ansible roles that declare a `cluster_` variable as an argument, separated by spaces."""
 
-
-def require_prefix(network: IPv4Network, prefixes: range) -> IPv4Network:
-    """A network of a size that its use allows."""
-    if network.prefixlen not in prefixes:
-        raise ValueError(f"{network} must be between a /{prefixes[0]} and a /{prefixes[-1]}")
-    return network
-
-
-def audit_policy(text: str) -> str:
-    """An audit policy in YAML, judged by its first lines; empty for none."""
-    if text and not re.search(r"^kind:\s*Policy\s*$", text, re.MULTILINE):
-        raise ValueError("must be the text of an audit policy, with a line `kind: Policy`")
-    return text
-
-
-def is_address(text: object) -> bool:
-    """Whether a text is an IPv4 address."""
-    try:
-        return isinstance(text, str) and bool(IPv4Address(text))
-    except ValueError:
-        return False
-
-
-def may_be_template(text: str) -> bool:
-    """Whether Ansible might evaluate a string: Jinja's delimiters start with `{`; `#jinja2:` sets others."""
-    return "{" in text or "#" in text
-
-
-def parse_endpoint(text: str) -> tuple[str, int]:
-    """HOST or HOST:PORT as its parts; the host is an IPv4 address or a DNS name."""
-    if "/" in text:
-        address = text.partition("//")[2].partition("/")[0] or "192.0.2.100:6443"
-        raise ValueError(f"{text!r} is no HOST or HOST:PORT: leave out what a URL has, as https://; write {address}")
-    if text.startswith("[") or text.count(":") > 1:
-        raise ValueError(f"{text!r} is no HOST or HOST:PORT: IPv6 is not supported")
-    host, colon, port = text.partition(":")
-    if not colon:
-        port = str(API_PORT)
-    if not (port.isascii() and port.isdigit() and 1 <= int(port) <= MAX_PORT):
-        raise ValueError(f"{text!r} is no HOST or HOST:PORT: a port is 1 to {MAX_PORT}")
-    try:
-        return str(IPv4Address(host)), int(port)
-    except ValueError:
-        pass
-    try:
-        return dns_name(host), int(port)
-    except ValueError:
-        raise ValueError(f"{text!r} is no HOST or HOST:PORT: {host!r} is neither an IPv4 address nor a name") from None
-
-
-def store_location(text: str) -> str:
-    """Where backups are kept: an absolute path, or the URL of a store; empty for nowhere."""
-    # urlsplit misses a password with a slash, as AWS keys have, and quotes one with brackets in its error.
-    if re.match(r"\w+://(?![^/:]*@[^/:]*:/)[^/?[]*:(?!\d+/).+@", text) or (parts := urlsplit(text)).password:
-        raise ValueError("must hold no password: SSH keys and the usual settings of AWS are used")
-    if parts.scheme in ("", "file"):
-        if text and (parts.netloc or not parts.path.startswith(("/", "~"))):
-            raise ValueError(f"must be {STORES}")
-    elif parts.scheme not in ("sftp", "s3") or not parts.hostname:
-        raise ValueError(f"must be {STORES}")
-    elif parts.scheme == "sftp" and parts.path in ("", "/"):
-        raise ValueError("must name a directory")
-    return text
-
-
-def data_directory(text: str, info: ValidationInfo) -> str:
-    """A directory that the hardening of etcd's unit does not hide; a static Pod of kubeadm's sees any."""
-    hidden = re.match("/(home|root|run/user|tmp|var/tmp|dev|proc|sys)(?=/|$)", text)
-    if hidden and info.data.get("cluster_layout", "cpkit") == "cpkit":
-        mount = f"to use that disk, mount {text} at /var/lib/etcd (mount --bind, and in /etc/fstab)"
-        raise ValueError(f"must not be in {hidden.group()}, which etcd's service does not see; {mount}")
-    return text
-
-
-def recipient(text: str) -> str:
-    """A public key that backups are encrypted to."""
-    if not re.fullmatch(r"age1[02-9ac-hj-np-z]{58}|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?", text):
-        raise ValueError("is no recipient, as age1…; make one with: cpkit backup key FILE")
-    return text
-
-
-def typed_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Fields of a component's configuration, which does not start with the text 'true' in place of a boolean."""
-    gates = fields.get("featureGates")
-    for name, value in (fields | (gates if isinstance(gates, dict) else {})).items():
-        if isinstance(value, str) and value.lower() in {"true", "false"}:
-            raise ValueError(f"has the text {value!r} in {name}; write {value.lower()}, without quotes")
-    return fields
-
-
-def login(fields: dict[str, str]) -> dict[str, str]:
-    """A name and a password for a registry."""
-    if fields.keys() != {"username", "password"} or not all(fields.values()) or ":" in fields["username"]:
-        raise ValueError("must have a username without a colon and a password, and nothing else")
-    return fields
-
-
-Recipient = Annotated[str, AfterValidator(recipient)]
-Signer = Annotated[str, Field(pattern=r"^ssh-ed25519 [A-Za-z0-9+/]+=*$")]
+    roles: str
 
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,51}[a-z0-9])?$")]
-NodeName = Annotated[str, AfterValidator(node_name)]
 Line = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]*$")]  # more would be more settings in a unit
-Flags = dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")], Line]
+Flags = Annotated[
+    dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")], Line],
+    Hint("write flag names without leading dashes, for example audit-log-maxage, and each value on one line"),
+]
+_REGISTRY_HINT = Hint("key each entry by the registry's host, for example example.org:5000")
 Gates = dict[Annotated[str, Field(pattern=r"^[A-Z][A-Za-z0-9]*$")], bool]
 San = Annotated[str, AfterValidator(name_or_address)]
 Registry = Annotated[str, Field(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?(:[0-9]+)?$")]
@@ -214,7 +129,12 @@ class ClusterSpec(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    cluster_name: Annotated[Name, Field(description="Cluster name. Also used in the etcd cluster token.")]
+    cluster_name: Annotated[
+        Name,
+        Field(description="Cluster name. Also used in the etcd cluster token."),
+        Hint("use 1 to 53 lowercase letters, digits, and hyphens, with no hyphen at either end"),
+        UsedBy("node"),
+    ]
     cluster_endpoint: Annotated[
         str,
         AfterValidator(lambda text: parse_endpoint(text) and text),
@@ -222,6 +142,7 @@ class ClusterSpec(BaseModel):
             description="API endpoint for all clients, as HOST or HOST:PORT. With load balancers, HOST is their "
             "virtual IP (VIP)."
         ),
+        UsedBy("load_balancer pki"),
     ]
     cluster_layout: Annotated[
         Literal["cpkit", "kubeadm", "kubespray"],
@@ -231,7 +152,7 @@ class ClusterSpec(BaseModel):
         ),
     ] = "cpkit"
     cluster_kubernetes_version: Annotated[
-        str, Field(validate_default=True, description="Kubernetes version, for example 1.36.3.")
+        str, Field(validate_default=True, description="Kubernetes version, for example 1.36.3."), UsedBy("artifacts")
     ] = ""
     cluster_emulated_version: Annotated[
         str,
@@ -241,6 +162,7 @@ class ClusterSpec(BaseModel):
             "emulation.",
             examples=["1.35"],
         ),
+        UsedBy("kube_apiserver kube_controller_manager kube_scheduler"),
     ] = ""
     cluster_etcd_version: Annotated[
         str,
@@ -248,6 +170,7 @@ class ClusterSpec(BaseModel):
             description="etcd version. `auto` selects the version that ships with the Kubernetes patch release. Empty "
             "selects the version that first shipped with the Kubernetes minor version."
         ),
+        UsedBy("artifacts"),
     ] = ""
     cluster_external_etcd: Annotated[
         dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
@@ -262,16 +185,19 @@ class ClusterSpec(BaseModel):
         BeforeValidator(written),
         AfterValidator(lambda network: require_prefix(network, _SERVICE_PREFIXES)),
         Field(description="Service CIDR, from which Services get their cluster IPs."),
+        UsedBy("kube_apiserver"),
     ] = IPv4Network("10.96.0.0/12")
     cluster_pod_cidr: Annotated[
         IPv4Network,
         BeforeValidator(written),
         AfterValidator(lambda network: require_prefix(network, _POD_PREFIXES)),
         Field(description="Pod CIDR, from which Pods get their IP addresses."),
+        UsedBy("kube_proxy pod_network"),
     ] = IPv4Network("10.244.0.0/16")
     cluster_pod_network: Annotated[
         Literal["flannel", "none"],
         Field(description="CNI plugin for Pod networking. Use `none` to install your own."),
+        UsedBy("containerd pod_network"),
     ] = "flannel"
     cluster_pod_mtu: Annotated[
         int,
@@ -281,9 +207,12 @@ class ClusterSpec(BaseModel):
             description="MTU of the Pod network. Because of VXLAN overhead, it must be at least 50 bytes below the MTU "
             "of the host network.",
         ),
+        UsedBy("pod_network"),
     ] = 1450
     cluster_network_policy: Annotated[
-        bool, Field(description="Whether to enforce NetworkPolicies. Applies only with flannel.")
+        bool,
+        Field(description="Whether to enforce NetworkPolicies. Applies only with flannel."),
+        UsedBy("network_policy"),
     ] = False
     cluster_metrics_server: Annotated[
         bool, Field(description="Whether to run metrics-server, for `kubectl top` and autoscaling.")
@@ -291,6 +220,7 @@ class ClusterSpec(BaseModel):
     cluster_metrics_relay: Annotated[
         bool,
         Field(description="Whether nodes relay the metrics of their components to an authorized Prometheus."),
+        UsedBy("metrics_relay"),
     ] = False
     cluster_timeout_scale: Annotated[
         int,
@@ -300,18 +230,25 @@ class ClusterSpec(BaseModel):
             description="Multiplier for how long cpkit waits for services and nodes. Increase it for slow hosts.",
         ),
     ] = 1
-    cluster_dns_domain: Annotated[str, AfterValidator(dns_name), Field(description="Cluster DNS domain.")] = (
-        "cluster.local"
-    )
+    cluster_dns_domain: Annotated[
+        str,
+        AfterValidator(dns_name),
+        Field(description="Cluster DNS domain."),
+        UsedBy("cluster_addons kube_apiserver kubelet pki"),
+    ] = "cluster.local"
     cluster_extra_sans: Annotated[
         tuple[San, ...],
         Field(
             description="Additional DNS names and IP addresses (SANs) for the API server certificate.",
             examples=[["k8s.example.org", "203.0.113.7"]],
         ),
+        UsedBy("pki"),
     ] = ()
     cluster_feature_gates: Annotated[
-        Gates, Field(description="Feature gates for all Kubernetes components.", examples=[{"SomeFeature": True}])
+        Gates,
+        Field(description="Feature gates for all Kubernetes components.", examples=[{"SomeFeature": True}]),
+        Hint("write feature gates in CamelCase, for example SomeFeature: true"),
+        UsedBy("kube_apiserver kube_controller_manager kube_proxy kube_scheduler kubelet"),
     ] = {}
 
     artifacts_source: Annotated[
@@ -338,6 +275,7 @@ class ClusterSpec(BaseModel):
         str,
         Field(pattern=r"^(/[\w@+-][\w.@+-]*)+/?$", description="etcd data directory."),
         AfterValidator(data_directory),
+        Hint("write an absolute path without spaces"),
     ] = "/var/lib/etcd"
     etcd_quota_backend_bytes: Annotated[
         int,
@@ -353,6 +291,7 @@ class ClusterSpec(BaseModel):
             pattern=r"^([0-9]+|([0-9]+(\.[0-9]+)?(h|m|s))+)$",
             description="How much history etcd's auto-compaction keeps. The API server also compacts every 5 minutes.",
         ),
+        Hint("write a number of hours or a duration, for example 8h or 30m"),
     ] = "8h"
     etcd_heartbeat_interval_ms: Annotated[
         int, Field(ge=10, le=10000, description="Raft heartbeat interval in milliseconds.")
@@ -393,6 +332,7 @@ class ClusterSpec(BaseModel):
             description="Additional issuers whose service account tokens are accepted.",
             examples=[["https://kubernetes.default.svc"]],
         ),
+        Hint("write each issuer as it appears in tokens, for example https://kubernetes.default.svc"),
     ] = ()
     kube_apiserver_earlier_keys: Annotated[
         tuple[Annotated[str, AfterValidator(public_key)], ...],
@@ -417,7 +357,7 @@ class ClusterSpec(BaseModel):
         ),
     ] = "cpkit"
     containerd_images: Annotated[
-        tuple[Annotated[str, AfterValidator(lambda text: str(Image.parse(text)))], ...],
+        tuple[Annotated[str, AfterValidator(image)], ...],
         Field(
             description="Images to preload on every node, so that nodes need no registry for them. They are "
             "distributed like the binaries.",
@@ -431,6 +371,7 @@ class ClusterSpec(BaseModel):
             "upstream registry.",
             examples=[{"docker.io": "https://mirror.example.org"}],
         ),
+        Hint("map registries to URLs, for example docker.io: https://mirror.example.org"),
     ] = {}
     containerd_registry_cas: Annotated[
         dict[Registry, Annotated[str, AfterValidator(authority)]],
@@ -438,6 +379,7 @@ class ClusterSpec(BaseModel):
             description="CA certificates for registries and mirrors, in PEM format, keyed by host.",
             examples=[{"registry.example.org": "{{ lookup('file', inventory_dir ~ '/registry-ca.crt') }}"}],
         ),
+        _REGISTRY_HINT,
     ] = {}
     containerd_registry_logins: Annotated[
         dict[Registry, Annotated[dict[str, str], AfterValidator(login)]],
@@ -447,6 +389,7 @@ class ClusterSpec(BaseModel):
             "Vault.",
             examples=[{"registry.example.org": {"username": "nodes", "password": "{{ x_vaulted_password }}"}}],
         ),
+        _REGISTRY_HINT,
     ] = {}
     containerd_http_proxy: Annotated[
         str,
@@ -456,6 +399,7 @@ class ClusterSpec(BaseModel):
             "services.",
             examples=["http://proxy.example.org:3128"],
         ),
+        Hint("write a URL without a password, for example http://proxy.example.org:3128"),
     ] = ""
     containerd_no_proxy: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9.:/*-]+$")], ...],
@@ -463,6 +407,7 @@ class ClusterSpec(BaseModel):
             description="Registry host names, IP addresses, and CIDRs that bypass the proxy.",
             examples=[["registry.example.org", ".intra.example.org"]],
         ),
+        Hint("write host names, IP addresses, or CIDRs, for example .example.org or 192.0.2.0/24"),
     ] = ()
 
     kubelet_config: Annotated[
@@ -497,6 +442,7 @@ class ClusterSpec(BaseModel):
             description="Network interface for the VIP. If empty, cpkit uses the interface that has the node's "
             "address.",
         ),
+        Hint("use 1 to 15 letters, digits, or the characters _ . : -"),
     ] = ""
     load_balancer_vip_prefix: Annotated[int, Field(ge=8, le=32, description="Prefix length of the VIP.")] = 32
     load_balancer_virtual_router_id: Annotated[int, Field(ge=1, le=255, description="VRRP virtual router ID.")] = 51
@@ -531,7 +477,7 @@ class ClusterSpec(BaseModel):
         ),
     ] = ""
     backup_recipients: Annotated[
-        tuple[Recipient, ...],
+        tuple[Annotated[str, AfterValidator(recipient)], ...],
         Field(
             description="Public keys to encrypt backups to. Any one of the matching private keys can decrypt a backup. "
             "Generate a key pair with `cpkit backup key`.",
@@ -539,7 +485,7 @@ class ClusterSpec(BaseModel):
         ),
     ] = ()
     backup_signers: Annotated[
-        tuple[Signer, ...],
+        tuple[Annotated[str, Field(pattern=r"^ssh-ed25519 [A-Za-z0-9+/]+=*$")], ...],
         Field(
             description="Public keys whose backup signatures are trusted. cpkit adds the cluster's own signing key "
             "here.",
@@ -691,6 +637,15 @@ class ClusterSpec(BaseModel):
         return version_table().etcd(self.kubernetes, self.cluster_etcd_version)
 
 
+_Annotation = TypeVar("_Annotation", Hint, UsedBy)
+
+
+def annotations_of(variable: str, kind: type[_Annotation]) -> list[_Annotation]:
+    """Return a variable's annotations of one kind; none if it is not a cluster variable."""
+    field = ClusterSpec.model_fields.get(variable)
+    return [annotation for annotation in (field.metadata if field else ()) if isinstance(annotation, kind)]
+
+
 class ConnectionSpec(BaseModel):
     """The variables of a host that cpkit reads; Ansible's other ones pass unread."""
 
@@ -731,48 +686,3 @@ def _collected() -> Iterator[None]:
         yield
     except CpkitError as error:
         raise ValueError(f"{error.message}. {error.hint}" if error.hint else error.message) from error
-
-
-DRAFT = "https://json-schema.org/draft/2020-12/schema"
-
-
-def variables_schema() -> dict[str, Any]:
-    """The schema of group_vars/all.yml."""
-    schema = ClusterSpec.model_json_schema()
-    for variable in schema["properties"].values():
-        if "patternProperties" in variable:
-            variable["additionalProperties"] = False
-    schema["properties"] |= _connection()
-    return {
-        "$schema": DRAFT,
-        **schema,
-        "title": "Variables of a cpkit cluster",
-        "patternProperties": {"^(ansible_|x_)": {}},
-        "additionalProperties": False,
-    }
-
-
-def hosts_schema() -> dict[str, Any]:
-    """The schema of hosts.yml."""
-    return {"$schema": DRAFT, "title": "Hosts of a cpkit cluster", **HOSTS_FILE.json_schema(), "required": ["all"]}
-
-
-def _connection() -> dict[str, Any]:
-    schema: dict[str, Any] = ConnectionSpec.model_json_schema()["properties"]
-    return {name: variable for name, variable in schema.items() if "description" in variable}
-
-
-HostVariables = Annotated[dict[str, Any], WithJsonSchema({"type": "object", "properties": _connection()})]
-
-
-class HostGroup(BaseModel):
-    """A group in hosts.yml."""
-
-    model_config = ConfigDict(extra="forbid")
-
-    hosts: dict[str, HostVariables | None] | None = None
-    children: "dict[str, HostGroup | None] | None" = None
-    vars: dict[str, Any] | None = None
-
-
-HOSTS_FILE = TypeAdapter(dict[str, HostGroup | None])

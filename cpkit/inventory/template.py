@@ -16,32 +16,12 @@ from ruamel.yaml.representer import SafeRepresenter
 from cpkit.errors import UsageError
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_draft, require_odd_control_plane
-from cpkit.inventory.spec import (
-    OF_NEW_CLUSTERS,
-    ClusterSpec,
-    ConnectionSpec,
-    hosts_schema,
-    may_be_template,
-    variables_schema,
-)
+from cpkit.inventory.schema import hosts_schema, variables_schema
+from cpkit.inventory.secrets import may_be_template
+from cpkit.inventory.spec import OF_NEW_CLUSTERS, ClusterSpec, ConnectionSpec, section_of
 from cpkit.versions import AUTO, version_table
 
 WIDTH = 100
-_TITLES = {
-    "cluster": "Cluster",
-    "artifacts": "Binaries",
-    "pki": "Keys and certificates",
-    "etcd": "etcd",
-    "kube_apiserver": "kube-apiserver",
-    "kube_controller_manager": "kube-controller-manager",
-    "kube_scheduler": "kube-scheduler",
-    "containerd": "containerd",
-    "kubelet": "Kubelets",
-    "kube_proxy": "kube-proxy",
-    "kubeadm": "kubeadm clusters",
-    "load_balancer": "Load balancers",
-    "backup": "Backups",
-}
 _SUGGESTIONS = {
     "ansible_user": "admin",
     "ansible_ssh_private_key_file": "~/.ssh/id_ed25519",
@@ -98,9 +78,9 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
     for variable, schema in variables_schema()["properties"].items():
         if variable not in ClusterSpec.model_fields:
             continue
-        if (section := _section(variable)) != title:
-            title = section
-            parts.append(f"# --- {_TITLES.get(title, title)} ---")
+        if section_of(variable).title != title:
+            title = section_of(variable).title
+            parts.append(f"# --- {title} ---")
         examples = [f"# Example: {scalar(example)}" for example in schema.get("examples", [])]
         parts.append(_variable(variable, _meaning(schema), values, schema.get("default"), examples))
     return "\n\n".join(parts).replace("---\n\n# --- SSH", "---\n# --- SSH") + "\n"
@@ -159,10 +139,6 @@ def _assignment(name: str, value: Any) -> str:
     return "\n".join([f"{name}:", *(f"  {literal(key)}: {literal(item)}" for key, item in value.items())])
 
 
-def _section(variable: str) -> str:
-    return next((prefix for prefix in _TITLES if variable.startswith(f"{prefix}_")), variable)
-
-
 def _meaning(schema: Mapping[str, Any]) -> str:
     said = [schema["description"]]
     if "enum" in schema:
@@ -209,7 +185,7 @@ def create_inventory(request: InitRequest) -> Path:
     require_free(request)
     made: list[Path] = []
     try:
-        for name, text in _files(directory.name, request).items():
+        for name, text in inventory_files(request).items():
             _write(directory / name, text, made)
         load_draft(directory, hint="Nothing was written.")
     except BaseException:
@@ -223,12 +199,14 @@ def create_inventory(request: InitRequest) -> Path:
 def draft_inventory(request: InitRequest) -> Cluster:
     """The cluster that an inventory would describe; UsageError if it would not be valid. Nothing stays on disk."""
     with TemporaryDirectory() as folder:
-        for name, text in _files(request.directory.absolute().name, request).items():
+        for name, text in inventory_files(request).items():
             _write(Path(folder, name), text, [])
         return load_draft(Path(folder), hint="Nothing was written.")
 
 
-def _files(name: str, request: InitRequest) -> dict[str, str]:
+def inventory_files(request: InitRequest) -> dict[str, str]:
+    """Return the text of each file of a new inventory, by its relative path."""
+    name = request.directory.absolute().name
     values = {
         "ansible_user": request.user,
         "ansible_ssh_private_key_file": _tilde(request.key),

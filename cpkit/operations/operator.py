@@ -12,7 +12,8 @@ from cpkit.change.components import running_kubernetes
 from cpkit.change.frame import open_change
 from cpkit.change.plays import Plays
 from cpkit.errors import CpkitError, Refused
-from cpkit.inventory.cluster import Cluster, Node, Role
+from cpkit.inventory.cluster import Cluster, Node
+from cpkit.inventory.spec import Role
 from cpkit.inventory.template import literal, scalar
 from cpkit.kube import kubectl
 from cpkit.runs.cluster_lock import require_unlocked

@@ -8,7 +8,7 @@ from functools import cached_property
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
 from cpkit.inventory.cluster import ExternalMember, Node
-from cpkit.inventory.spec import is_member_url
+from cpkit.inventory.validators import is_member_url
 from cpkit.snapshot.collect import run_program
 from cpkit.snapshot.drift import Difference, KubeadmConfig, Rewrite, compare, render_files
 from cpkit.snapshot.etcd import PKI, open_member

@@ -10,7 +10,7 @@ from cpkit.errors import CpkitError, Unreachable
 from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.cluster import ExternalMember, Node
-from cpkit.inventory.spec import parse_endpoint
+from cpkit.inventory.validators import parse_endpoint
 from cpkit.layout.paths import ETCD_SETTINGS
 from cpkit.snapshot.agent import etcd_files
 from cpkit.snapshot.manifests import read_manifests

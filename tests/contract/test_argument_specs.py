@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from functools import cache
@@ -9,16 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic_core import PydanticUndefined
 from ruamel.yaml import YAML
 
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import ClusterSpec
+from cpkit.inventory.spec import ClusterSpec, prefix_of
 from cpkit.paths import ansible_root
+from scripts.variables import SCHEMAS, generated_files, write_files
 
 ROOT = ansible_root()
 FIELDS = ClusterSpec.model_fields
-KINDS = {"string": "str", "integer": "int", "boolean": "bool", "object": "dict", "array": "list"}
 ROLES = sorted(path.parent.parent.name for path in (ROOT / "roles").glob("*/meta/argument_specs.yml"))
 
 
@@ -34,52 +34,44 @@ def options(role: str) -> dict[str, dict[str, Any]]:
     return {name: option for point in points for name, option in point.get("options", {}).items()}
 
 
-@cache
-def model() -> dict[str, dict[str, Any]]:
-    """Return the model's variables, with their defaults as in YAML."""
-    properties: dict[str, dict[str, Any]] = ClusterSpec.model_json_schema()["properties"]
-    return properties
-
-
-def owner(name: str) -> str:
-    """Return the role whose prefix a variable has, or '' for those of all roles."""
-    return max((role for role in ROLES if name.startswith(f"{role}_")), key=len, default="")
-
-
-SHARED = [name for name in FIELDS if name.startswith("cluster_")]
-OWN = [name for name in FIELDS if not name.startswith(("cluster_", "backup_"))]
-DOCUMENTED = [(role, name) for role in ROLES for name in options(role) if name in FIELDS]
-
-
-def test_all_roles_are_specified() -> None:
+def test_all_roles_are_specified():
     assert sorted(path.name for path in (ROOT / "roles").iterdir() if path.is_dir()) == ROLES
-    assert len(DOCUMENTED) >= len(OWN)
 
 
-@pytest.mark.parametrize("name", OWN)
-def test_a_variable_belongs_to_the_role_that_its_prefix_names(name: str) -> None:
-    role = owner(name)
-    assert name in options(role)
-    assert options(role)[name]["default"] == model()[name]["default"]
-    assert read(f"roles/{role}/defaults/main.yml")[name] == model()[name]["default"]
+def test_generated_files_are_current():
+    stale = [path for path, text in generated_files().items() if not path.exists() or path.read_text() != text]
+    assert stale == [], "run: make generate"
 
 
-@pytest.mark.parametrize(("role", "name"), DOCUMENTED)
-def test_a_role_describes_a_variable_as_the_model_does(role: str, name: str) -> None:
-    option, schema = options(role)[name], model()[name]
-    assert option["type"] == KINDS[schema["type"]]
-    assert option.get("choices") == schema.get("enum")
-    assert option.get("elements") == (KINDS[schema["items"]["type"]] if schema["type"] == "array" else None)
-    assert option.get("required", False) == FIELDS[name].is_required()
-    text, expected = " ".join(option["description"].split()), str(schema["description"])
-    # A role may add how it uses its variable, and say only that of a shared one.
-    assert text.startswith(expected) if owner(name) == role else text
+@pytest.mark.parametrize("name", [name for name in FIELDS if prefix_of(name) not in {"cluster", "backup"}])
+def test_a_variable_belongs_to_the_role_that_its_prefix_names(name):
+    role, schema = prefix_of(name), SCHEMAS[name]
+    assert read(f"roles/{role}/defaults/main.yml")[name] == schema["default"]
+    assert (options(role)[name]["default"], options(role)[name]["description"]) == (
+        schema["default"],
+        schema["description"],
+    )
+    assert options(role)[name].get("choices") == schema.get("enum")
+
+
+def test_generation_restores_variables_and_keeps_role_parameters(tmp_path):
+    for name in ("roles", "playbooks/group_vars", "inventories/example"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    defaults, specs = tmp_path / "roles/etcd/defaults/main.yml", tmp_path / "roles/etcd/meta/argument_specs.yml"
+    defaults.write_text(defaults.read_text() + "# A comment.\netcd_parameter: 1\n")
+    specs.write_text(specs.read_text() + "  other:\n    options:\n      etcd_parameter: {type: int}\n")
+    expected = {path: path.read_text() for path in (defaults, specs, tmp_path / "roles/pki/defaults/main.yml")}
+    for path in defaults, specs:
+        path.write_text(path.read_text().replace("/var/lib/etcd", "/edited"))
+    shutil.rmtree(tmp_path / "roles/pki/defaults")
+    write_files(tmp_path)
+    assert {path: path.read_text() for path in expected} == expected
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_a_role_has_no_setting_that_an_inventory_would_refuse(role: str) -> None:
     unknown = {name for name in options(role) if name not in FIELDS and name != "node_address"}
-    settable = any(owner(name) == role for name in FIELDS)
+    settable = any(prefix_of(name) == role for name in FIELDS)
     # Roles without any variable of the inventory take parameters from plays alone, under their own prefix.
     assert unknown == set() if settable else all(name.startswith(f"{role}_") for name in unknown)
 
@@ -95,13 +87,13 @@ def test_defaults_are_specified_and_internals_are_marked(role: str) -> None:
         assert all(name.startswith(f"{role}__") for name in read(str(file.relative_to(ROOT)))), file
 
 
-def test_the_playbooks_have_the_models_defaults() -> None:
+def test_the_playbooks_have_the_defaults_that_roles_receive():
     variables = read("playbooks/group_vars/all.yml")
-    defaults = {name: value for name, value in variables.items() if not name.startswith("cluster__")}
-    optional = {name for name in SHARED if FIELDS[name].default is not PydanticUndefined}
-    assert set(defaults) == optional | {"node_address"}
-    for name in optional - {"cluster_kubernetes_version"}:
-        assert defaults[name] == model()[name]["default"], name
+    defaults = {name: value for name, value in variables.items() if "__" not in name and name != "node_address"}
+    spec = ClusterSpec(cluster_name="prod", cluster_endpoint="192.0.2.1").model_dump(
+        mode="json", exclude={"cluster_name", "cluster_endpoint"}
+    )
+    assert defaults == {name: value for name, value in spec.items() if name.startswith("cluster_")}
 
 
 @pytest.mark.parametrize("minor", ["", "1.35.4", "1.37.2"])

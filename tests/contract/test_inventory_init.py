@@ -15,7 +15,7 @@ from cpkit.inventory.template import InitRequest, create_inventory
 from cpkit.paths import ansible_root
 from tests.contract.cli import invoke
 
-# The command that wrote inventories/example.
+# The command that writes inventories/example.
 EXAMPLE = [
     "example",
     *("--control-plane", "cp1=192.0.2.11,cp2=192.0.2.12,cp3=192.0.2.13"),
@@ -33,7 +33,8 @@ def run(*words: str, app: Typer = init_app) -> Result:
 
 
 def files(folder: Path) -> dict[str, str]:
-    return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+    paths = filter(Path.is_file, folder.rglob("*"))
+    return {str(path.relative_to(folder)): re.sub(r".*`make generate`.*\n", "", path.read_text()) for path in paths}
 
 
 def test_the_example_is_what_init_writes(working_directory: Path) -> None:

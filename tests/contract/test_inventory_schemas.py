@@ -7,7 +7,7 @@ import jsonschema
 import pytest
 from ruamel.yaml import YAML
 
-from cpkit.inventory.spec import hosts_schema, variables_schema
+from cpkit.inventory.schema import hosts_schema, variables_schema
 from tests.contract.test_inventory_init import EXAMPLE, run
 
 pytestmark = pytest.mark.usefixtures("working_directory")

@@ -6,7 +6,7 @@ from typing import Any
 
 from cpkit.binaries.fetch import ensure
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import API_PORT
+from cpkit.inventory.validators import API_PORT
 from cpkit.lab.containers import path_on_node
 from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
 from cpkit.operations.lab.kubeadm_files import KubeadmOptions

@@ -8,7 +8,7 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.cluster import Endpoint
 from cpkit.inventory.load import load_inventory
-from cpkit.inventory.spec import API_PORT
+from cpkit.inventory.validators import API_PORT
 from cpkit.operations.lab.kubeadm import adopt_options
 from tests.e2e.certificates import credentials
 from tests.e2e.cluster import HEALTH_POLL, wait_until

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from cpkit.inventory.hosts import concerned_roles
-from cpkit.inventory.spec import ClusterSpec
+from cpkit.inventory.spec import ClusterSpec, section_of
 from cpkit.paths import ansible_root
 
 PLAYBOOKS = sorted((ansible_root() / "playbooks").rglob("*.yml"))
@@ -57,4 +56,4 @@ def test_a_variable_is_checked_for_every_machine_that_its_role_changes(playbook:
     for play in plays(playbook):
         for role in {step.partition("/")[0] for step in steps(play)}:
             for name in (name for name in names if name.startswith(f"{role}_")):
-                assert groups(play) <= set(concerned_roles(name)), f"add {role}_ to _CONCERNED in inventory/hosts.py"
+                assert groups(play) <= set(section_of(name).hosts), f"add the hosts to SECTIONS[{role!r}] in spec.py"

@@ -42,7 +42,7 @@ from cpkit.ssh import SudoRefused
 from tests.unit.cases import cases
 
 if TYPE_CHECKING:
-    from cpkit.inventory.cluster import Role
+    from cpkit.inventory.spec import Role
 
 GB = 10**9
 VIP = "10.0.0.100"

@@ -8,8 +8,8 @@ from typing import Any
 
 from cpkit.change.refusals import Refusal
 from cpkit.errors import UsageError, require_known
-from cpkit.inventory.spec import API_PORT
 from cpkit.inventory.template import InitRequest, Machines, create_inventory, draft_inventory, require_free
+from cpkit.inventory.validators import API_PORT
 from cpkit.operations.adopt import refusals
 from cpkit.operations.adopt.refusals import refuse
 from cpkit.operations.adopt.settings import Settings, endpoint_of, settings_of

@@ -8,7 +8,7 @@ from shlex import quote
 from cpkit.change.refusals import Refusal, format_refusals
 from cpkit.errors import Refused, Unreachable
 from cpkit.etcd.client import MemberRow
-from cpkit.inventory.spec import is_address, is_member_url, node_name, parse_endpoint
+from cpkit.inventory.validators import is_address, is_member_url, node_name, parse_endpoint
 from cpkit.pki.certificates import certificate_from_pem
 from cpkit.snapshot.adoption import FoundCluster, FoundNode, Machine
 from cpkit.text import join

@@ -13,7 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from pydantic import ValidationError
 from ruamel.yaml import YAML
 
-from cpkit.inventory.spec import API_PORT, ClusterSpec, variables_schema
+from cpkit.inventory.schema import variables_schema
+from cpkit.inventory.spec import ClusterSpec
+from cpkit.inventory.validators import API_PORT
 from cpkit.operations.adopt.refusals import external_members
 from cpkit.paths import ansible_root
 from cpkit.pki.certificates import certificate_from_pem, sans_of

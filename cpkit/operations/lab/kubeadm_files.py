@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from cpkit.inventory.cluster import Cluster, Node
-from cpkit.inventory.spec import API_PORT
+from cpkit.inventory.validators import API_PORT
 from cpkit.versions import version_table
 
 REGISTRY = "registry.k8s.io"

@@ -8,8 +8,7 @@ short_description: Versions, addresses, paths and the owner of the cluster's loc
 options:
   _terms:
     description:
-      - C(kubernetes_version) is that of an inventory without one, C(etcd_version) what O(etcd) means beside
-        O(kubernetes).
+      - C(etcd_version) is the version that O(etcd) selects for O(kubernetes).
       - C(flannel_version), C(coredns_version), C(metrics_server_version) and C(pause_version) are of what nodes run
         beside Kubernetes.
       - C(runtime_versions) are those of containerd, runc and cni that go with O(kubernetes).
@@ -87,9 +86,6 @@ class LookupModule(LookupBase):
             raise AnsibleError(f"{error}. {error.hint}") from error
         except (ValueError, IndexError) as error:
             raise AnsibleError(str(error)) from error
-
-    def _kubernetes_version(self) -> str:
-        return str(version_table().unnamed)
 
     def _etcd_version(self) -> str:
         kubernetes = Version.parse(self.get_option("kubernetes"))

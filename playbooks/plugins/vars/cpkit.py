@@ -22,7 +22,9 @@ from ansible.utils.display import Display
 
 try:
     from cpkit.errors import CpkitError
-    from cpkit.inventory.load import ROLES, is_reading, read_once, role_variables
+    from cpkit.inventory.load import read_once, role_variables
+    from cpkit.inventory.reader import is_reading
+    from cpkit.inventory.spec import ROLES
     from cpkit.ssh import ansible_variables
 except ImportError:
     WITHOUT = "these playbooks need the ansible-playbook that is installed beside cpkit, in the same environment"
