@@ -1,4 +1,4 @@
-"""The machines of a lab: containers that boot systemd."""
+"""Create, inspect and delete a lab's hosts, which are containers that boot systemd."""
 
 import re
 import shlex
@@ -38,17 +38,17 @@ from cpkit.paths import cache_dir, lock_file
 
 LAB_LABEL = "cpkit.lab"
 NODE_LABEL = "cpkit.node"
-TRAITS_ON_NODE = "/usr/local/lib/cpkit-lab"  # with each one's name; cpkit-lab.sh runs them
+TRAITS_ON_NODE = "/usr/local/lib/cpkit-lab"  # path prefix of the trait scripts that cpkit-lab.sh runs
 ARTIFACTS_ON_NODE = "/var/cache/cpkit/artifacts"
 BOOT_TIMEOUT = 60.0
-SERVICES_TIMEOUT = 30  # seconds that a machine which accepts SSH is given to start its services
+SERVICES_TIMEOUT = 30  # seconds that a host gets to start its services once it accepts SSH
 BOOTED = ("running", "degraded", "waiting")
 INOTIFY = Path("/proc/sys/fs/inotify/max_user_instances")
 MEMINFO = Path("/proc/meminfo")
-AT_ONCE = 12  # machines; more would take so long to boot that they count as failed
-USUAL_SHARES = 1024
-LEAST_MEMORY = 1 << 30  # for a machine
-# The second is for hierarchies of version 1, where each group counts its own alone.
+AT_ONCE = 12  # hosts handled in parallel; with more, booting exceeds BOOT_TIMEOUT
+DEFAULT_SHARES = 1024
+MIN_MEMORY = 1 << 30  # bytes per host
+# The second command is for cgroup v1, where a cgroup's OOM count does not include its children.
 KILLED = "cat /sys/fs/cgroup/memory.events 2>&- || find /sys/fs/cgroup/memory -name memory.oom_control -exec cat {} +"
 
 T = TypeVar("T")
@@ -56,63 +56,63 @@ Progress = Callable[[str], None]
 
 
 def path_on_node(cached: Path) -> str:
-    """Where a lab's machines see a file of the cache."""
+    """Return the path at which lab hosts see a cached file."""
     return f"{ARTIFACTS_ON_NODE}/{cached.relative_to(cache_dir() / 'artifacts')}"
 
 
 def containers(engine: Engine, name: str) -> dict[str, Any]:
-    """A lab's containers by node, in any state."""
+    """Return a lab's containers by node name, whatever their state."""
 
-    def listed() -> dict[str, Any]:  # one that is deleted meanwhile is on the list, and cannot be inspected
-        found = engine.client.container.list(all=True, filters=[("label", f"{LAB_LABEL}={name}")])
-        return {container.config.labels[NODE_LABEL]: container for container in found}
+    def list_containers() -> dict[str, Any]:  # fails if a container is deleted between listing and inspecting it
+        labeled = engine.client.container.list(all=True, filters=[("label", f"{LAB_LABEL}={name}")])
+        return {container.config.labels[NODE_LABEL]: container for container in labeled}
 
-    with engine_errors("listing the lab's containers"):
-        return retry(listed)
+    with engine_errors("cannot list the lab's containers"):
+        return retry(list_containers)
 
 
-def is_missing(found: Any | None) -> bool:
-    """Whether a machine has no container, or one whose creation was interrupted."""
-    return found is None or found.state.status in ("created", "configured", "initialized")
+def is_missing(container: Any | None) -> bool:
+    """Return whether a host has no container, or one whose creation was interrupted."""
+    return container is None or container.state.status in ("created", "configured", "initialized")
 
 
 def _bring_up(
-    engine: Engine, layout: Layout, machine: Machine, image: str, found: Any | None, progress: Progress
+    engine: Engine, layout: Layout, machine: Machine, image: str, container: Any | None, progress: Progress
 ) -> bool:
-    """Have a machine run, whatever state it is in; False when it already ran."""
-    running = found is not None and found.state.status == "running"
-    if is_missing(found):
+    """Create or start a host as needed; return False if it was already running."""
+    running = container is not None and container.state.status == "running"
+    if is_missing(container):
         progress(f"{machine.name}: creating")
 
-        def remove() -> None:  # by name: what a killed engine leaves is on no list, yet holds the name
+        def remove() -> None:  # by name, because a killed engine can leave an unlisted container that holds the name
             engine.client.container.remove(layout.container(machine), force=True, volumes=True)
 
-        with engine_errors("creating the machine", node=machine.name):
-            if found:
+        with engine_errors("cannot create the container", node=machine.name):
+            if container:
                 retry(remove)
             retry(lambda: _create(engine, layout, machine, image), cleanup=remove)
     else:
-        resume(found, machine)
+        resume(container, machine)
     wait_for_boot(engine, layout, machine, progress)
     return not running
 
 
 def memory_limit(layout: Layout, machine: Machine) -> int:
-    """How much a machine may use, in bytes, so that a lab does not take its host down.
+    """Return a host's memory limit in bytes, so that a lab cannot exhaust the workstation's memory.
 
-    Databases and the caches of API servers are what grows: the control plane may have three quarters of what is free.
+    etcd and the API server caches grow the most, so the control plane gets three quarters of the free memory.
     """
     free = next(int(line.split()[1]) for line in MEMINFO.read_text().splitlines() if "MemAvailable" in line) << 10
-    ours = free * 3 // 4 // layout.control_plane if machine.role in ("control_plane", "spare") else free // 8
-    return max(ours, LEAST_MEMORY)
+    share = free * 3 // 4 // layout.control_plane if machine.role in ("control_plane", "spare") else free // 8
+    return max(share, MIN_MEMORY)
 
 
 def cpu_shares(layout: Layout, machine: Machine) -> int | None:
-    """A machine's weight while the host is busy, if not the usual one. All workers together count as two others.
+    """Return a host's CPU weight, or None for the default. All workers together weigh as much as two other hosts.
 
-    In the world the control plane has processors of its own. Here, dozens of busy workers would leave etcd none.
+    A real control plane has its own CPUs. Here, dozens of busy workers would starve etcd.
     """
-    return USUAL_SHARES * layout.workers // 2 if machine.role != "worker" and layout.workers > 2 else None
+    return DEFAULT_SHARES * layout.workers // 2 if machine.role != "worker" and layout.workers > 2 else None
 
 
 def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> None:
@@ -130,7 +130,7 @@ def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> Non
         memory=memory_limit(layout, machine),
         cpu_shares=cpu_shares(layout, machine),
         pids_limit=-1,
-        # Container images need another file system than an overlay.
+        # containerd's overlay snapshotter does not work on top of another overlay, so it gets a volume.
         volumes=[(artifacts, ARTIFACTS_ON_NODE, "ro"), ("/var/lib/containerd",)],
         envs={"container": engine.kind},
         labels={LAB_LABEL: layout.name, NODE_LABEL: machine.name},
@@ -143,42 +143,42 @@ def _create(engine: Engine, layout: Layout, machine: Machine, image: str) -> Non
     container.start()
 
 
-def resume(found: Any, machine: Machine) -> None:
-    """Start or unpause a machine that exists."""
-    with engine_errors("starting the machine", node=machine.name):
-        if found.state.status == "paused":
-            found.unpause()
-        elif found.state.status != "running":
-            found.start()
+def resume(container: Any, machine: Machine) -> None:
+    """Start or unpause an existing host."""
+    with engine_errors("cannot start the container", node=machine.name):
+        if container.state.status == "paused":
+            container.unpause()
+        elif container.state.status != "running":
+            container.start()
 
 
 def wait_for_boot(engine: Engine, layout: Layout, machine: Machine, progress: Progress) -> None:
-    """Wait until a machine has booted and accepts SSH."""
+    """Wait until a host has booted and accepts SSH."""
     progress(f"{machine.name}: booting")
     name, deadline = layout.container(machine), time.monotonic() + BOOT_TIMEOUT
     state = ""
     while not (_accepts_ssh(machine) and (state := _system_state(engine, name)) in BOOTED):
-        with engine_errors("reading the machine's state", node=machine.name):
+        with engine_errors("cannot inspect the container", node=machine.name):
             container = engine.client.container.inspect(name).state
         if not (container.running or container.paused):
             raise CpkitError(
-                f"systemd exited while booting, with code {container.exit_code}",
+                f"systemd exited with code {container.exit_code} during boot",
                 node=machine.name,
-                hint="With many machines the usual reason is the kernel's limit of inotify instances "
-                f"({INOTIFY.read_text().strip()} in {INOTIFY}): delete other labs, or raise it.",
+                hint="With many hosts, the usual cause is the kernel's limit on inotify instances "
+                f"({INOTIFY.read_text().strip()} in {INOTIFY}). Delete other labs, or raise the limit.",
             )
         if time.monotonic() > deadline:
             raise CpkitError(
-                f"not booted, or no SSH at {machine.address}, after {BOOT_TIMEOUT:.0f} s {state}".rstrip(),
+                f"did not boot and accept SSH at {machine.address} within {BOOT_TIMEOUT:.0f} s {state}".rstrip(),
                 node=machine.name,
-                hint=f"See: {engine.kind} exec {name} systemctl list-jobs. The host's firewall may block its bridge.",
+                hint=f"See: {engine.kind} exec {name} systemctl list-jobs. A firewall may block the lab's bridge.",
             )
         time.sleep(POLL_INTERVAL)
     hint = f"See: {engine.kind} exec {name} journalctl -u cpkit-lab"
     with engine_errors("cpkit-lab.service failed", node=machine.name, hint=hint):
         engine.client.container.execute(name, ["sh", "-c", "! systemctl is-failed --quiet cpkit-lab.service"])
-    if not layout.balancers and machine.name == "cp1":  # the endpoint has to be somewhere
-        with engine_errors("giving cp1 the lab's endpoint address", node=machine.name):
+    if not layout.balancers and machine.name == "cp1":  # without a load balancer, cp1 holds the VIP
+        with engine_errors("cannot assign the lab's VIP", node=machine.name):
             command = ["ip", "address", "replace", f"{layout.vip}/32", "dev", "eth0"]
             engine.client.container.execute(name, command)
     progress(f"{machine.name}: ready")
@@ -195,7 +195,7 @@ def _accepts_ssh(machine: Machine) -> bool:
 def _system_state(engine: Engine, container: str) -> str:
     from python_on_whales.exceptions import DockerException
 
-    # `degraded` exits 1, so the word is what counts. Services of a node that has left its cluster never start.
+    # Read the output, because `degraded` exits with 1. Services on a node that left its cluster hang at startup.
     wait = f"timeout {SERVICES_TIMEOUT} systemctl is-system-running --wait; [ $? != 124 ] || echo waiting"
     try:
         return str(engine.client.container.execute(container, ["sh", "-c", wait])).strip()
@@ -205,44 +205,45 @@ def _system_state(engine: Engine, container: str) -> str:
 
 @dataclass(frozen=True)
 class Lab:
-    """A lab and the state of each machine; `missing` without a container."""
+    """A lab and the state of each host, which is `missing` if the host has no container."""
 
     layout: Layout
     states: dict[str, str]
-    killed: dict[str, int]  # processes that were ended as their machine had reached its limit of memory
+    killed: dict[str, int]  # host -> number of OOM-killed processes
 
 
 def up(name: str, sizes: Sizes, progress: Progress) -> tuple[Machine, ...]:
-    """Create or complete a lab; return the machines that were created or started."""
+    """Create a lab, or add what it lacks; return the hosts that were created or started."""
     require_lab_name(name)
     engine = find_engine()
     with lock_file(labs_dir() / ".lock", lambda: progress("waiting for another lab command")):
-        before, found = load_layout(name), containers(engine, name)
-        if found and not before:
+        before, existing = load_layout(name), containers(engine, name)
+        if existing and not before:
             raise CpkitError(
-                f"lab {name!r} has containers, but its keys are not on this machine",
+                f"lab {name!r} has containers, but its SSH keys are not on this machine",
                 hint=f"Delete it: cpkit lab down {name}",
             )
         layout = (before or Layout(name, free_number(name))).resized(sizes)
         lost = [machine.name for machine in before.machines if machine not in layout.machines] if before else []
         if lost:
             raise UsageError(
-                f"lab {name!r} already has {', '.join(lost)}, and `up` only adds",
-                hint=f"Ask for at least what it has, or delete it first: cpkit lab down {name}",
+                f"lab {name!r} already has {', '.join(lost)}, and `cpkit lab up` never removes hosts",
+                hint=f"Ask for at least as many hosts as it has, or delete it first: cpkit lab down {name}",
             )
         if before and layout.like != before.like:
             raise UsageError(
-                f"the machines of lab {name!r} were made without these traits",
+                f"lab {name!r} was created with different traits",
                 hint=f"Delete it first: cpkit lab down {name}",
             )
-        new = any(is_missing(found.get(machine.name)) for machine in layout.machines)
+        new = any(is_missing(existing.get(machine.name)) for machine in layout.machines)
         image = ensure_image(engine, traits.suite(layout.like), progress) if new else ""
         save(layout, new_variables=sizes.kubernetes_version is not None)
         _ensure_network(engine, layout)
         changed = on_each(
-            layout.machines, lambda each: _bring_up(engine, layout, each, image, found.get(each.name), progress)
+            layout.machines,
+            lambda machine: _bring_up(engine, layout, machine, image, existing.get(machine.name), progress),
         )
-    return tuple(machine for machine, did in changed.items() if did)
+    return tuple(machine for machine, started in changed.items() if started)
 
 
 def _ensure_network(engine: Engine, layout: Layout) -> None:
@@ -250,9 +251,9 @@ def _ensure_network(engine: Engine, layout: Layout) -> None:
         return
     if layout.number in routed_numbers(Path("/proc/net/route").read_text()):
         raise CpkitError(
-            f"this host already routes {layout.network} elsewhere", hint=f"See: ip route show {layout.network}"
+            f"this machine already has a route to {layout.network}", hint=f"See: ip route show {layout.network}"
         )
-    with engine_errors(f"creating the network {layout.network}", hint="Does another network here use these addresses?"):
+    with engine_errors(f"cannot create the network {layout.network}", hint="Another network may use this subnet."):
         engine.client.network.create(
             layout.network_name,
             subnet=str(layout.network),
@@ -262,20 +263,20 @@ def _ensure_network(engine: Engine, layout: Layout) -> None:
 
 
 def down(name: str, progress: Progress) -> bool:
-    """Delete a lab's containers, network, keys and inventory; False when there was none."""
+    """Delete a lab's containers, network, keys and inventory; return False if the lab did not exist."""
     from python_on_whales.exceptions import DockerException
 
     require_lab_name(name)
     engine, network = find_engine(), f"cpkit-{name}"
     with lock_file(labs_dir() / ".lock", lambda: progress("waiting for another lab command")):
-        found = list(containers(engine, name).values())
-        existed = bool(found) or lab_dir(name).exists() or engine.client.network.exists(network)
-        with engine_errors("deleting the lab", hint=f"Run it again: cpkit lab down {name}"):
-            if running := [container for container in found if container.state.status == "running"]:
+        existing = list(containers(engine, name).values())
+        existed = bool(existing) or lab_dir(name).exists() or engine.client.network.exists(network)
+        with engine_errors("cannot delete the lab", hint=f"Run it again: cpkit lab down {name}"):
+            if running := [container for container in existing if container.state.status == "running"]:
                 engine.client.container.kill(running)
-            if found:
-                retry(lambda: engine.client.container.remove(found, force=True, volumes=True))
-            # What a killed engine leaves is on no list, but found by name.
+            if existing:
+                retry(lambda: engine.client.container.remove(existing, force=True, volumes=True))
+            # A killed engine can leave containers that are not listed but can be removed by name.
             if names := [f"{network}-{path.name}" for path in (lab_dir(name) / "nodes").glob("*")]:
                 with suppress(DockerException):
                     engine.client.container.remove(names, force=True, volumes=True)
@@ -286,27 +287,30 @@ def down(name: str, progress: Progress) -> bool:
 
 
 def all_names() -> tuple[str, ...]:
-    """Every lab with files on this machine or containers in the engine."""
-    with engine_errors("listing containers"):
-        found = find_engine().client.container.list(all=True, filters=[("label", LAB_LABEL)])
-    return tuple(sorted({*lab_names(), *(container.config.labels[LAB_LABEL] for container in found)}))
+    """Return every lab that has files on this machine or containers in the engine."""
+    with engine_errors("cannot list containers"):
+        existing = find_engine().client.container.list(all=True, filters=[("label", LAB_LABEL)])
+    return tuple(sorted({*lab_names(), *(container.config.labels[LAB_LABEL] for container in existing)}))
 
 
 def inspect(name: str) -> Lab:
-    layout, found = known_layout(name), containers(find_engine(), name)
-    states = {each.name: found[each.name].state.status if each.name in found else "missing" for each in layout.machines}
+    layout, existing = known_layout(name), containers(find_engine(), name)
+    states = {
+        machine.name: existing[machine.name].state.status if machine.name in existing else "missing"
+        for machine in layout.machines
+    }
 
     def killed(machine: Machine) -> int:
-        with engine_errors("reading the machine's memory", node=machine.name):
-            told = found[machine.name].execute(["sh", "-c", KILLED])
-        return sum(map(int, re.findall(r"^oom_kill (\d+)", told, re.MULTILINE)))
+        with engine_errors("cannot read the OOM kill count", node=machine.name):
+            counters = existing[machine.name].execute(["sh", "-c", KILLED])
+        return sum(map(int, re.findall(r"^oom_kill (\d+)", counters, re.MULTILINE)))
 
     running = [machine for machine in layout.machines if states[machine.name] == "running"]
     return Lab(layout, states, {machine.name: count for machine, count in on_each(running, killed).items() if count})
 
 
 def on_each(machines: Iterable[Machine], work: Callable[[Machine], T]) -> dict[Machine, T]:
-    """Work on many machines at once; raise one error that names every failure."""
+    """Run `work` for many hosts in parallel, and raise one error that lists every failure."""
     with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
         futures = {machine: pool.submit(work, machine) for machine in machines}
     errors = [error for future in futures.values() if (error := future.exception())]
@@ -318,7 +322,7 @@ def on_each(machines: Iterable[Machine], work: Callable[[Machine], T]) -> dict[M
 
 
 def ssh_command(layout: Layout, machine: Machine, command: Sequence[str]) -> list[str]:
-    """The argv of ssh; a single word is a line for the remote shell, several are quoted."""
+    """Return the ssh argv. A single argument goes to the remote shell as is; several arguments are quoted."""
     argv = ["ssh", "-i", str(lab_dir(layout.name) / KEY_NAME)]
     argv += ["-o", f"UserKnownHostsFile={inventory_dir(layout.name) / 'known_hosts'}"]
     argv += ["-o", "StrictHostKeyChecking=yes", "-o", "IdentitiesOnly=yes", "-o", "ConnectTimeout=5"]

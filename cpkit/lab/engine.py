@@ -14,20 +14,20 @@ from typing import Any, Literal, TypeVar
 from cpkit.errors import CpkitError
 
 HOST_PACKAGES = "podman runc mmdebstrap iproute2 nftables iptables netavark aardvark-dns openssh-client"
-ENGINE_TIMEOUT = 5.0  # seconds in which an earlier command of the engine may still finish
+ENGINE_TIMEOUT = 5.0  # seconds to wait for an earlier engine command to finish
 POLL_INTERVAL = 0.1
 CGROUP2 = Path("/sys/fs/cgroup/cgroup.controllers")
-SYSTEMD = Path("/run/systemd/system")  # exists where systemd runs
+SYSTEMD = Path("/run/systemd/system")  # exists if systemd is running
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Engine:
-    """A container engine that works here."""
+    """A working container engine on this machine."""
 
     kind: Literal["podman", "docker"]
-    client: Any  # python_on_whales.DockerClient, which is imported late
+    client: Any  # python_on_whales.DockerClient, which is imported lazily
 
     @property
     def run_options(self) -> dict[str, Any]:
@@ -38,27 +38,27 @@ class Engine:
             "tmpfs": ["/tmp", "/run", "/run/lock"],  # noqa: S108
         }
         if self.kind == "podman":
-            # Its own way to boot systemd mounts a cgroup hierarchy twice, and then no container starts in a container.
+            # Podman's systemd mode mounts a cgroup hierarchy twice, which breaks nested containers.
             options |= {"systemd": False, "ulimit": limits()}
             if not (CGROUP2.exists() or SYSTEMD.exists()):
-                # Otherwise all containers are in one group, and on a busy host get no more than a single process.
+                # Otherwise all containers share one cgroup, and under load get only a single process's share of CPU.
                 options["cgroup_parent"] = "/"
         return options
 
 
 def limits() -> list[str]:
-    """Limits for a container, none above this process's own: raising those needs CAP_SYS_RESOURCE."""
-    found = []
-    for name, kind, most in (("nofile", resource.RLIMIT_NOFILE, 1 << 20), ("nproc", resource.RLIMIT_NPROC, 32768)):
+    """Return a container's ulimits, capped at this process's own because raising them needs CAP_SYS_RESOURCE."""
+    ulimits = []
+    for name, kind, ceiling in (("nofile", resource.RLIMIT_NOFILE, 1 << 20), ("nproc", resource.RLIMIT_NPROC, 32768)):
         hard = resource.getrlimit(kind)[1]
-        value = most if hard == resource.RLIM_INFINITY else min(hard, most)
-        found.append(f"{name}={value}:{value}")
-    return found
+        value = ceiling if hard == resource.RLIM_INFINITY else min(hard, ceiling)
+        ulimits.append(f"{name}={value}:{value}")
+    return ulimits
 
 
 @cache
 def find_engine() -> Engine:
-    """Find Podman or Docker; say why neither works."""
+    """Return Podman or Docker, or raise an error that explains why neither works."""
     try:
         from python_on_whales import DockerClient
     except ImportError as error:
@@ -74,9 +74,9 @@ def find_engine() -> Engine:
         if missing:
             reasons.append(f"{missing[0]} is not installed")
         elif kind == "podman" and os.geteuid() != 0:
-            reasons.append("podman needs root, as the host cannot reach a rootless network")
+            reasons.append("podman needs root, because a rootless network is unreachable from this machine")
         else:
-            # In a session of its own: Ctrl-C in the middle of an engine's command would leave half a container.
+            # Use a separate session, so that Ctrl-C cannot interrupt the engine and leave a half-created container.
             client = DockerClient(client_call=["setsid", "--wait", *call], client_type=kind)
             try:
                 with engine_errors(kind):
@@ -87,14 +87,14 @@ def find_engine() -> Engine:
     installed = shutil.which("podman") or shutil.which("docker")
     install = f"On Debian or Ubuntu: apt-get install --no-install-recommends {HOST_PACKAGES}"
     raise CpkitError(
-        f"no container engine works here ({'; '.join(reasons)})",
+        f"no working container engine ({'; '.join(reasons)})",
         hint="Run it as root: sudo cpkit lab ..." if installed and os.geteuid() != 0 else install,
     )
 
 
 @contextmanager
-def engine_errors(doing: str, *, node: str = "", hint: str = "") -> Iterator[None]:
-    """Raise an engine's failure as a CpkitError."""
+def engine_errors(summary: str, *, node: str = "", hint: str = "") -> Iterator[None]:
+    """Convert a container engine failure to a CpkitError."""
     from python_on_whales.exceptions import DockerException
 
     try:
@@ -102,11 +102,11 @@ def engine_errors(doing: str, *, node: str = "", hint: str = "") -> Iterator[Non
     except DockerException as error:
         lines = [line.strip() for line in (error.stderr or "").splitlines() if line.strip()]
         reason = lines[-1].removeprefix("Error: ") if lines else f"exit code {error.return_code}"
-        raise CpkitError(f"{doing}: {reason}", node=node, hint=hint) from error
+        raise CpkitError(f"{summary}: {reason}", node=node, hint=hint) from error
 
 
 def retry(action: Callable[[], T], cleanup: Callable[[], object] = lambda: None) -> T:
-    """Retry while the engine refuses: an earlier command, killed or not, may still be finishing."""
+    """Retry a failing engine command, because an earlier one may still be finishing, even if it was killed."""
     from python_on_whales.exceptions import DockerException
 
     deadline = time.monotonic() + ENGINE_TIMEOUT

@@ -1,4 +1,4 @@
-"""Power cuts, partitions and frozen machines in a lab."""
+"""Inject faults into a lab: power loss, network partitions and frozen hosts."""
 
 from collections.abc import Collection
 from typing import Any
@@ -22,88 +22,86 @@ HEAL = f"if nft list table inet {TABLE} >/dev/null 2>&1; then nft delete table i
 
 
 def stop(layout: Layout, machines: Collection[Machine], *, power: bool) -> None:
-    """Shut machines down, or cut their power; their disks stay."""
-    found = _existing(layout, machines)
+    """Shut hosts down, or cut their power. Their disks are kept."""
+    existing = _existing(layout, machines)
 
-    def work(machine: Machine) -> bool:
-        container = found[machine.name]
-        with engine_errors("stopping the machine", node=machine.name):
+    def work(machine: Machine) -> None:
+        container = existing[machine.name]
+        with engine_errors("cannot stop the container", node=machine.name):
             state = container.state.status
             if state == "paused" and not power:
                 container.unpause()
             if state in ("running", "paused"):
                 container.kill() if power else container.stop(time=SHUTDOWN_TIMEOUT)
-        return True
 
     on_each(machines, work)
 
 
 def start(layout: Layout, machines: Collection[Machine], progress: Progress) -> None:
-    """Start stopped or frozen machines, and wait until they accept SSH."""
-    found = _existing(layout, machines)
+    """Start stopped or frozen hosts, and wait until they accept SSH."""
+    existing = _existing(layout, machines)
 
-    def work(machine: Machine) -> bool:
-        resume(found[machine.name], machine)
+    def work(machine: Machine) -> None:
+        resume(existing[machine.name], machine)
         wait_for_boot(find_engine(), layout, machine, progress)
-        return True
 
     on_each(machines, work)
 
 
 def pause(layout: Layout, machines: Collection[Machine]) -> None:
-    """Freeze every process of machines; their kernels still answer."""
-    found = _existing(layout, machines)
+    """Freeze every process on the hosts. The kernel still responds to packets."""
+    existing = _existing(layout, machines)
     for machine in machines:
-        with engine_errors("freezing the machine", node=machine.name):
-            found[machine.name].pause()
+        with engine_errors("cannot pause the container", node=machine.name):
+            existing[machine.name].pause()
 
 
 def unpause(layout: Layout, machines: Collection[Machine]) -> None:
-    found = _existing(layout, machines)
+    existing = _existing(layout, machines)
     for machine in machines:
-        with engine_errors("unfreezing the machine", node=machine.name):
-            found[machine.name].unpause()
+        with engine_errors("cannot unpause the container", node=machine.name):
+            existing[machine.name].unpause()
 
 
 def partition(layout: Layout, machine: Machine, others: Collection[Machine], *, one_way: bool) -> None:
-    """Drop packets between a machine and others, or only those it sends; adds to earlier partitions."""
+    """Drop packets between a host and others, or only those that it sends. Earlier partitions stay in place."""
     if machine in others:
-        raise UsageError(f"{machine.name} cannot be cut off from itself")
+        raise UsageError(f"cannot partition {machine.name} from itself")
     container = _existing(layout, (machine,))[machine.name]
     rules = ruleset(addresses(layout, machine, others), one_way=one_way)
-    with engine_errors("blocking packets", node=machine.name, hint="A stopped or frozen machine cannot be cut off."):
+    with engine_errors("cannot add the partition", node=machine.name, hint="The host must be running and not frozen."):
         container.execute(["nft", rules])
 
 
 def heal(layout: Layout) -> tuple[str, ...]:
-    """Remove all partitions; return the machines that had one."""
-    found = containers(find_engine(), layout.name)
+    """Remove all partitions, and return the hosts that had one."""
+    existing = containers(find_engine(), layout.name)
 
     def work(machine: Machine) -> bool:
-        with engine_errors("removing the partition", node=machine.name):
-            state = found[machine.name].state.status
+        with engine_errors("cannot remove the partition", node=machine.name):
+            state = existing[machine.name].state.status
             if state == "paused":
-                raise CpkitError("is frozen", node=machine.name, hint="Unfreeze it first: cpkit lab unpause")
-            # A stopped machine has lost its rules.
-            return state == "running" and bool(found[machine.name].execute(["sh", "-c", HEAL]))
+                raise CpkitError("host is frozen", node=machine.name, hint="Unfreeze it first: cpkit lab unpause")
+            # A stopped host has already lost its rules.
+            return state == "running" and bool(existing[machine.name].execute(["sh", "-c", HEAL]))
 
-    healed = on_each([machine for machine in layout.machines if machine.name in found], work)
-    return tuple(machine.name for machine, did in healed.items() if did)
+    healed = on_each([machine for machine in layout.machines if machine.name in existing], work)
+    return tuple(machine.name for machine, had_partition in healed.items() if had_partition)
 
 
 def addresses(layout: Layout, machine: Machine, others: Collection[Machine]) -> tuple[str, ...]:
-    """Every address at which a machine reaches the others, with the endpoint's if they alone can hold it."""
-    found = [other.address for other in others]
-    holders = [one for one in layout.machines if one.role == "load_balancer"] or [layout.machine("cp1")]
+    """Return every address at which a host reaches the others, including the VIP if only they can hold it."""
+    blocked = [other.address for other in others]
+    holders = [host for host in layout.machines if host.role == "load_balancer"] or [layout.machine("cp1")]
     if set(holders) - {machine} <= set(others):
-        found.append(layout.vip)
+        blocked.append(layout.vip)
     if machine.role == "load_balancer" and any(other.role == "load_balancer" for other in others):
-        found.append(VRRP)
-    return tuple(found)
+        blocked.append(VRRP)
+    return tuple(blocked)
 
 
 def ruleset(blocked: Collection[str], *, one_way: bool) -> str:
-    """Nftables commands that drop packets to these addresses and, unless one_way, from them."""
+    """Return nftables commands that drop packets to these addresses and, unless `one_way`, from them."""
     members = ", ".join(blocked)
     rules = f"""
 add table inet {TABLE}
@@ -121,12 +119,12 @@ add element inet {TABLE} unsent {{ {members} }}
 
 
 def _existing(layout: Layout, machines: Collection[Machine]) -> dict[str, Any]:
-    found = containers(find_engine(), layout.name)
+    existing = containers(find_engine(), layout.name)
     for machine in machines:
-        if is_missing(found.get(machine.name)):
+        if is_missing(existing.get(machine.name)):
             raise CpkitError(
-                "it has no container, or one that was never started",
+                "the host's container is missing or was never started",
                 node=machine.name,
                 hint=f"Create it again: cpkit lab up {layout.name}",
             )
-    return found
+    return existing

@@ -1,4 +1,4 @@
-"""The image of a lab's machines: a small Debian, built with mmdebstrap."""
+"""Build the image for lab hosts: a minimal Debian, created with mmdebstrap."""
 
 import hashlib
 import re
@@ -25,7 +25,7 @@ RECIPE = Path(__file__).with_name("recipe")
 
 
 def image_tag(suite: str) -> str:
-    """The image's name, which changes with anything that goes into the image."""
+    """Return the image's name, whose tag is a hash of everything that goes into the image."""
     digest = hashlib.sha256(repr((suite, IMAGE_PACKAGES, LEFT_OUT)).encode())
     for path in sorted(RECIPE.rglob("*")):
         if path.is_file():
@@ -34,10 +34,10 @@ def image_tag(suite: str) -> str:
 
 
 def ensure_image(engine: Engine, suite: str, progress: Callable[[str], None]) -> str:
-    """Build the base image with mmdebstrap, unless the engine has it."""
+    """Build the base image unless the engine already has it."""
     tag = image_tag(suite)
     if not engine.client.image.exists(tag):
-        progress("image: building, which takes minutes")
+        progress("image: building, which takes several minutes")
         setup = shlex.join(["sh", str(RECIPE / "setup.sh"), str(RECIPE)])
         build_debian(engine, tag, IMAGE_PACKAGES, f'--customize-hook={setup} "$1"', suite=suite)
     return tag
@@ -47,18 +47,18 @@ def build_debian(engine: Engine, tag: str, packages: Iterable[str], *options: st
     """Build an image of Debian packages with mmdebstrap."""
     if shutil.which("mmdebstrap") is None:
         raise CpkitError(
-            "mmdebstrap is not installed, which builds the base image",
+            "cannot build the lab's base image: mmdebstrap is not installed",
             hint="On Debian or Ubuntu: apt-get install --no-install-recommends mmdebstrap debian-archive-keyring",
         )
     cache_dir().mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="lab-image-", dir=cache_dir()) as folder:
-        tree = Path(folder) / "root.tar"
+    with tempfile.TemporaryDirectory(prefix="lab-image-", dir=cache_dir()) as scratch:
+        tree = Path(scratch) / "root.tar"
         command = _mmdebstrap(suite, tree, packages, options)
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             errors = [line for line in done.stderr.splitlines() if line.startswith("E: ")] or [done.stderr[-300:]]
-            raise CpkitError(f"mmdebstrap failed: {errors[0]}", hint="Check that this machine reaches a Debian mirror.")
-        with engine_errors("importing the base image"):
+            raise CpkitError(f"mmdebstrap failed: {errors[0]}", hint="Check that a Debian mirror is reachable.")
+        with engine_errors("cannot import the base image"):
             engine.client.image.import_(tree, tag=tag, changes=['CMD ["/sbin/init"]'])
 
 
@@ -75,24 +75,24 @@ def _output(*command: str) -> str:
 
 
 def debian_mirrors(suite: str, listed: str) -> list[str]:
-    """The Debian mirrors among apt's indexes, for a suite that may not be the host's; none for mmdebstrap's default."""
-    found = dict.fromkeys(re.findall(r"^'(\S+)/dists/(\S+)/main/binary-", listed, re.MULTILINE))
+    """Return sources for a suite from the Debian mirrors that apt uses here; [] selects mmdebstrap's default."""
+    indexes = dict.fromkeys(re.findall(r"^'(\S+)/dists/(\S+)/main/binary-", listed, re.MULTILINE))
     for host in dict.fromkeys((suite, DEFAULT_SUITE, *SUITES.values())):
-        # Other projects name their suites after Debian's; a Debian mirror's path ends in debian or debian-security.
+        # Third-party repositories reuse Debian's suite names. A Debian mirror's path ends in debian or debian-security.
         parts = {
             (uri, part)
-            for uri, part in found
+            for uri, part in indexes
             if part in {host, f"{host}-updates", f"{host}-security"} and "debian" in uri.rpartition("/")[2]
         }
-        if any(part == host for _, part in parts):  # updates alone make no system
-            return [f"deb {uri} {part.replace(host, suite)} main" for uri, part in found if (uri, part) in parts]
+        if any(part == host for _, part in parts):  # the updates suites alone cannot install a system
+            return [f"deb {uri} {part.replace(host, suite)} main" for uri, part in indexes if (uri, part) in parts]
     return []
 
 
 def remove_images() -> int:
-    """Delete the cached base images; return how many there were."""
+    """Delete the cached base images, and return how many there were."""
     images = {image.id: image for image in find_engine().client.image.list(REPOSITORY)}
-    with engine_errors("deleting the base image", hint="Another lab may be using it: cpkit lab list"):
+    with engine_errors("cannot delete the base image", hint="Another lab may be using it: cpkit lab list"):
         for image in images.values():
             image.remove()
     return len(images)

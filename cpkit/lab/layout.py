@@ -1,4 +1,4 @@
-"""Names, addresses and inventory of a lab."""
+"""A lab's host names, addresses and inventory."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from cpkit.ssh_keys import new_ssh_key, public_ssh_key
 from cpkit.versions import version_table
 
 DEFAULT_LAB = "lab"
-RESERVED_NUMBERS = {"lab": 0, "lab5": 5}  # networks of the labs whose inventories are committed
+RESERVED_NUMBERS = {"lab": 0, "lab5": 5}  # fixed networks for the labs whose inventories are in the repository
 SSH_USER = "admin"
 KEY_NAME = "id_ed25519"
 MachineRole = Literal["control_plane", "load_balancer", "worker", "spare"]
@@ -23,7 +23,7 @@ MachineRole = Literal["control_plane", "load_balancer", "worker", "spare"]
 
 @dataclass(frozen=True)
 class Machine:
-    """One machine of a lab."""
+    """One lab host."""
 
     name: str
     role: MachineRole
@@ -31,13 +31,13 @@ class Machine:
 
     @property
     def mac(self) -> str:
-        """Its MAC address, which never changes: neighbours would send to the old one for seconds."""
+        """A fixed MAC address. After a change, neighbors would use their stale ARP entries for several seconds."""
         return "02:cb:" + ":".join(f"{octet:02x}" for octet in IPv4Address(self.address).packed)
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """What `lab up` asks for; None keeps what the lab has, or the default."""
+    """The options of `cpkit lab up`. None keeps the lab's current value, or the default for a new lab."""
 
     control_plane: int | None = None
     balancers: int | None = None
@@ -58,7 +58,7 @@ class Layout:
     workers: int = 2
     spares: int = 0
     kubernetes_version: str = ""  # cpkit's default when empty
-    like: tuple[str, ...] = ()  # traits of its machines
+    like: tuple[str, ...] = ()  # the traits of its hosts
 
     @property
     def network(self) -> IPv4Network:
@@ -66,7 +66,7 @@ class Layout:
 
     @property
     def vip(self) -> str:
-        """The API's address, held by a balancer, or by cp1 in a lab without balancers."""
+        """The API endpoint's address, held by a load balancer, or by cp1 if the lab has none."""
         return str(self.network[100])
 
     @property
@@ -79,7 +79,7 @@ class Layout:
         )
 
     def _worker(self, number: int) -> str:
-        """A worker's address: from .41 on, without that of the endpoint."""
+        """Return a worker's address. Workers start at .41 and skip the VIP."""
         return str(self.network[40 + number + (number >= 60)])
 
     def machine(self, name: str) -> Machine:
@@ -97,14 +97,14 @@ class Layout:
         return f"cpkit-{self.name}"
 
     def resized(self, sizes: Sizes) -> "Layout":
-        """Apply new sizes; refuse impossible ones."""
+        """Return the layout with new sizes, after validating them."""
         wanted = replace(self, **{name: value for name, value in asdict(sizes).items() if value is not None})
         if wanted.kubernetes_version:
             wanted = replace(wanted, kubernetes_version=str(version_table().meant(wanted.kubernetes_version)))
         if wanted.control_plane not in (1, 3, 5, 7):
             raise UsageError(
                 f"a cluster cannot have {wanted.control_plane} control-plane nodes",
-                hint="Use 1, 3, 5 or 7: an even number tolerates no more failures than the odd one below it.",
+                hint="Use 1, 3, 5 or 7. An even number tolerates no more failures than the odd number below it.",
             )
         if not 0 <= wanted.balancers <= 2 or not 0 <= wanted.workers <= 200 or not 0 <= wanted.spares <= 8:
             raise UsageError("a lab has 0 to 2 load balancers, 0 to 200 workers and 0 to 8 spare nodes")
@@ -115,7 +115,7 @@ def require_lab_name(name: str) -> None:
     if not re.fullmatch(r"[a-z]([a-z0-9-]{0,18}[a-z0-9])?", name):
         raise UsageError(
             f"{name!r} is not a valid lab name",
-            hint="Use 1 to 20 of a-z, 0-9 and -, beginning with a letter and not ending with -.",
+            hint="Use 1 to 20 lowercase letters, digits and hyphens. Start with a letter; do not end with a hyphen.",
         )
 
 
@@ -129,7 +129,7 @@ def hosts_yml(layout: Layout) -> str:
 
 
 def all_yml(layout: Layout, directory: str) -> str:
-    """Write group_vars/all.yml; `directory` has the lab's keys."""
+    """Return the contents of group_vars/all.yml. `directory` holds the lab's SSH keys."""
     return f"""\
 # Written by `cpkit lab up {layout.name}`.
 cluster_name: {layout.name}
@@ -140,8 +140,8 @@ cluster_network_policy: true
 cluster_metrics_server: true
 cluster_metrics_relay: true
 
-# The machines share the kernel of their host, with its swap, its cgroups and its table of connections. No registry
-# has their images: when the host's disk is nearly full, none may be deleted.
+# Lab hosts share the workstation's kernel, including its swap, cgroups and conntrack table. Their images are not in
+# any registry, so the kubelet must not garbage-collect them when the workstation's disk is nearly full.
 kubelet_config:
   failSwapOn: false
   failCgroupV1: false
@@ -176,7 +176,7 @@ def inventory_dir(name: str) -> Path:
 
 
 def node_dir(name: str, machine: str) -> Path:
-    """Files for a machine's /etc/ssh."""
+    """Return the directory with the files for a host's /etc/ssh."""
     return lab_dir(name) / "nodes" / machine
 
 
@@ -187,8 +187,8 @@ def lab_names() -> tuple[str, ...]:
 def load_layout(name: str) -> Layout | None:
     path = lab_dir(name) / "lab.json"
     try:
-        found = json.loads(path.read_text())
-        return Layout(**found | {"like": tuple(found.get("like", ()))})
+        fields = json.loads(path.read_text())
+        return Layout(**fields | {"like": tuple(fields.get("like", ()))})
     except FileNotFoundError:
         return None
     except (ValueError, TypeError) as error:
@@ -199,20 +199,20 @@ def known_layout(name: str) -> Layout:
     layout = load_layout(name)
     if layout is None:
         known = ", ".join(lab_names())
-        hint = f"Labs here: {known}." if known else f"Create it: cpkit lab up {name}"
+        hint = f"Existing labs: {known}." if known else f"Create it: cpkit lab up {name}"
         raise UsageError(f"there is no lab {name!r}", hint=hint)
     return layout
 
 
 def find_node(text: str) -> tuple[Layout, Machine]:
-    """Find NODE in the default lab, or LAB/NODE."""
+    """Resolve LAB/NODE, or NODE in the default lab."""
     lab, _, node = text.rpartition("/")
     layout = known_layout(lab or DEFAULT_LAB)
     return layout, layout.machine(node)
 
 
 def save(layout: Layout, *, new_variables: bool) -> None:
-    """Write the layout, its keys and its inventory; keep variables the user edited unless new ones are asked for."""
+    """Write a lab's layout, keys and inventory. An existing all.yml is kept unless `new_variables` is set."""
     directory, inventory = lab_dir(layout.name), inventory_dir(layout.name)
     (inventory / "group_vars").mkdir(parents=True, exist_ok=True)
     replace_file(directory / "lab.json", json.dumps(asdict(layout), indent=2) + "\n")
@@ -231,31 +231,31 @@ def save(layout: Layout, *, new_variables: bool) -> None:
 
 
 def forget(name: str) -> None:
-    """Delete everything that is kept about a lab."""
+    """Delete a lab's files on this machine."""
     shutil.rmtree(lab_dir(name), ignore_errors=True)
 
 
 def _ensure_key(path: Path) -> str:
-    """Create an Ed25519 key if there is none, and return its public half."""
+    """Create an Ed25519 key unless it exists, and return its public key."""
     if not path.exists():
         replace_file(path, new_ssh_key(), mode=0o600)
     return public_ssh_key(path.read_text())
 
 
 def free_number(name: str) -> int:
-    """Choose the network of a new lab: its reserved one, or the first that this host does not use."""
+    """Choose a new lab's network: its reserved one, or the first that this machine does not use."""
     if name in RESERVED_NUMBERS:
         return RESERVED_NUMBERS[name]
     taken = {known_layout(other).number for other in lab_names()} | set(RESERVED_NUMBERS.values())
     taken |= routed_numbers(Path("/proc/net/route").read_text())
     free = next((number for number in range(1, 255) if number not in taken), None)
     if free is None:
-        raise CpkitError("no network is left for another lab", hint="Delete one: cpkit lab list, cpkit lab down NAME")
+        raise CpkitError("no free subnet for another lab", hint="Delete a lab: cpkit lab list, cpkit lab down NAME")
     return free
 
 
 def routed_numbers(table: str) -> set[int]:
-    """Find the 10.203.N.0 networks in the host's routing table."""
+    """Return N for every 10.203.N.0 network in this machine's routing table."""
     numbers = set()
     for line in table.splitlines()[1:]:
         octets = IPv4Address(int.from_bytes(bytes.fromhex(line.split()[1]), "little")).packed

@@ -31,10 +31,10 @@ def test_the_page_of_machines_has_each_of_them() -> None:
 
 
 @pytest.mark.parametrize("name", [*harmless(), *refused()])
-def test_each_says_where_it_is_met(name: str) -> None:
+def test_every_trait_says_where_it_is_common(name: str) -> None:
     lines = script(name).read_text().splitlines()
     assert lines[0].startswith("# ")
-    assert lines[1].startswith("# Met ")
+    assert lines[1].startswith("# Common ")
 
 
 def test_machines_with_debian_13_get_its_image() -> None:

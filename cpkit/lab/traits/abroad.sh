@@ -1,5 +1,5 @@
-# Another language, which was never generated, and a time zone that is 12 hours and 45 minutes ahead.
-# Met where ssh hands over the locale of somebody's laptop, and machines keep local time.
+# A German locale that was never generated, and the time zone UTC+12:45.
+# Common where ssh forwards a laptop's locale and hosts use local time.
 cat >/etc/default/locale <<END
 LANG=de_DE.UTF-8
 LC_ALL=de_DE.UTF-8

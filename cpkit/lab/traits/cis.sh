@@ -1,5 +1,5 @@
-# Hardened by the book: sshd forwards nothing, new files are private, and forwarding of packets is off.
-# Met where machines follow the CIS Benchmark for Debian or a STIG, or come from an image that does.
+# A hardened host: no SSH forwarding, a strict umask, and IP forwarding disabled.
+# Common on hosts and images that follow the CIS Benchmark for Debian or a STIG.
 cat >/etc/ssh/sshd_config.d/00-cis.conf <<END
 DisableForwarding yes
 PermitRootLogin no

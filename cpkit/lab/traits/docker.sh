@@ -1,5 +1,5 @@
-# Docker was here: its containerd has no part for Kubernetes, and its bridge is left.
-# Met on machines that did something else before.
+# Leftovers from Docker: a containerd configuration that disables the CRI plugin, and the docker0 bridge.
+# Common on repurposed hosts.
 if [ ! -e /var/lib/docker ]; then
     mkdir -p /var/lib/docker /etc/containerd
     echo 'disabled_plugins = ["cri"]' >/etc/containerd/config.toml

@@ -1,3 +1,3 @@
-# It cannot read the administrator's cache, so binaries are sent to it over SSH.
-# Met on every real host; other lab hosts mount the cache to save time.
+# The host cannot read the workstation's cache, so binaries are copied to it over SSH.
+# Common to all real hosts; lab hosts normally mount the cache to save time.
 umount /var/cache/cpkit/artifacts

@@ -1,5 +1,5 @@
-# Every service and every shell is told to use the company's proxy, and nobody said what it should not be used for.
-# Met in offices and banks, where it is the only way out. Here nothing listens there, so whoever uses it fails.
+# Every service and shell has HTTP_PROXY set, without NO_PROXY. Nothing listens there, so any use of the proxy fails.
+# Common in corporate networks where a proxy is the only route to the internet.
 mkdir -p /etc/systemd/system.conf.d
 cat >/etc/systemd/system.conf.d/proxy.conf <<END
 [Manager]

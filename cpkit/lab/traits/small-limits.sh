@@ -1,5 +1,5 @@
-# Services may have few open files and tasks, and are killed soon after they were asked to stop; logs are not kept.
-# Met on images that were made small.
+# Services have low limits on open files and tasks and a short stop timeout, and the journal is not persistent.
+# Common in minimized images.
 mkdir -p /etc/systemd/system.conf.d /etc/systemd/journald.conf.d
 cat >/etc/systemd/system.conf.d/small-limits.conf <<END
 [Manager]

@@ -1,5 +1,5 @@
-# Somebody who opens more than six SSH connections in half a minute is not answered for a while.
-# Met with `ufw limit ssh` and fail2ban.
+# New SSH connections are rate-limited to six in 30 seconds.
+# Common with `ufw limit ssh` and fail2ban.
 nft -f - <<END
 add table inet limit_ssh
 add chain inet limit_ssh in { type filter hook input priority -10; }

@@ -1,5 +1,5 @@
-# Logging in prints text: a legal notice, and greetings from a shell's start files, also when no terminal is there.
-# Met where an administrator added a line to .bashrc, or security wants a notice.
+# Logging in prints a legal banner and a greeting from the shell's startup files, even without a terminal.
+# Common where an administrator edited .bashrc or a security policy requires a banner.
 echo 'Authorised use only. Everything you do here is recorded.' >/etc/issue.net
 echo 'Banner /etc/issue.net' >/etc/ssh/sshd_config.d/50-banner.conf
 for home in /root /home/admin; do

@@ -1,5 +1,5 @@
-# A second interface has the default route, and the same address on every machine.
-# Met in Vagrant with VirtualBox, and wherever the way out is a NAT network of each machine's own.
+# The default route uses a second interface, which has the same address on every host.
+# Common in Vagrant with VirtualBox, and wherever each host has its own NAT network.
 ip link add nat0 type bridge
 ip address add 10.0.2.15/24 dev nat0
 ip link set nat0 up

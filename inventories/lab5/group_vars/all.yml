@@ -7,8 +7,8 @@ cluster_network_policy: true
 cluster_metrics_server: true
 cluster_metrics_relay: true
 
-# The machines share the kernel of their host, with its swap, its cgroups and its table of connections. No registry
-# has their images: when the host's disk is nearly full, none may be deleted.
+# Lab hosts share the workstation's kernel, including its swap, cgroups and conntrack table. Their images are not in
+# any registry, so the kubelet must not garbage-collect them when the workstation's disk is nearly full.
 kubelet_config:
   failSwapOn: false
   failCgroupV1: false

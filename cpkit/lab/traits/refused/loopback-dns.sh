@@ -1,3 +1,3 @@
-# The only DNS server is on the machine itself, where Pods cannot ask it.
-# Met with dnsmasq and unbound.
+# The only DNS server is on the loopback address, which Pods cannot reach.
+# Common with dnsmasq and unbound.
 echo 'nameserver 127.0.0.1' >/etc/resolv.conf

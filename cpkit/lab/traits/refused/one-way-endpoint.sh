@@ -1,5 +1,5 @@
-# The machines of the control plane cannot reach the endpoint, which leads back to them.
-# Met with load balancers that keep the client's address, as those of clouds do.
+# Control-plane nodes cannot reach the endpoint, because the load balancer does not support hairpin traffic.
+# Common with cloud load balancers that preserve the client's address.
 case $(hostname) in cp*)
     nft -f - <<END
 add table ip endpoint
