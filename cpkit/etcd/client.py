@@ -1,4 +1,4 @@
-"""Talk to etcd members, each call with a timeout."""
+"""An etcd client in which every call has a timeout."""
 
 import hashlib
 import re
@@ -22,65 +22,65 @@ class EtcdError(CpkitError):
 
 
 class EtcdUnavailable(EtcdError):
-    """The member cannot be reached or cannot serve now; asking again may help."""
+    """The member is unreachable or cannot serve requests right now. A retry may succeed."""
 
     code = Exit.UNKNOWN
 
 
 class EtcdTimeout(EtcdError):
-    """The member did not answer before the deadline, so what it did is unknown."""
+    """The member did not respond before the deadline, so the outcome of the call is unknown."""
 
     code = Exit.UNKNOWN
 
 
 class EtcdRefused(EtcdError):
-    """The member answered, and refused."""
+    """The member rejected the call."""
 
 
-# What gRPC says when it cannot connect (1.60 to 1.86), with the message and the hint for it.
+# gRPC's connection errors (versions 1.60 to 1.86), each with cpkit's message and hint.
 CONNECTION_FAILURES = (
     (
         ("certificate_verify_failed",),
         "etcd's certificate was not accepted",
-        "It is not signed by the given CA, or has expired.",
+        "The certificate is not signed by the expected CA, or has expired.",
     ),
     (
         ("hostname verification", "is not in peer certificate"),
         "etcd's certificate was not accepted",
-        "It lacks the name it was asked for: node and member do not belong together.",
+        "The certificate is not valid for the expected name, so this member may belong to a different node.",
     ),
     (
         ("unwrap failed",),
         "etcd did not accept the client certificate",
-        "The member trusts another CA, or the client certificate has expired.",
+        "The member trusts a different CA, or the client certificate has expired.",
     ),
     (
         ("security handshaker", "empty address list"),
-        "the given CA, certificate and key cannot be used",
-        "One of them is no PEM, or the key is not the certificate's.",
+        "the etcd CA, client certificate or key is invalid",
+        "One of them is not in PEM format, or the key does not match the certificate.",
     ),
     (
         ("connection refused",),
         "etcd refused the connection",
-        "It is not running. See: systemctl status etcd",
+        "etcd is not running. See: systemctl status etcd",
     ),
-    (  # how a tunnel to a closed port looks from here
+    (  # what an SSH tunnel to a closed port looks like
         ("socket closed", "connection reset"),
         "etcd closed the connection",
-        "It may not be running. See: systemctl status etcd",
+        "etcd may not be running. See: systemctl status etcd",
     ),
 )
 
 
 @contextmanager
 def translate_errors(node: str, timeout: float) -> Iterator[None]:
-    """Raise gRPC's errors as EtcdError."""
+    """Convert gRPC errors to EtcdError."""
     import grpc
 
     try:
         yield
-    except ValueError as error:  # how gRPC says that the channel was closed
-        raise EtcdUnavailable(f"etcd's client was closed ({error})", node=node) from error
+    except ValueError as error:  # gRPC raises this for a closed channel
+        raise EtcdUnavailable(f"the etcd client was closed ({error})", node=node) from error
     except grpc.RpcError as error:
         raise _etcd_error(error, node, timeout) from error
 
@@ -88,23 +88,23 @@ def translate_errors(node: str, timeout: float) -> Iterator[None]:
 def _etcd_error(error: Any, node: str, timeout: float) -> EtcdError:
     code, details = error.code().name, error.details() or ""
     if code == "DEADLINE_EXCEEDED":
-        hint = "The member is stopped or overloaded, or the cluster has no quorum. Its log: journalctl -u etcd"
-        return EtcdTimeout(f"etcd did not answer within {timeout:g} s", hint=hint, node=node)
+        hint = "The member is stopped or overloaded, or the cluster has no quorum. See: journalctl -u etcd"
+        return EtcdTimeout(f"etcd did not respond within {timeout:g} s", hint=hint, node=node)
     if code == "UNAVAILABLE" and details.startswith("etcdserver: "):
-        return EtcdUnavailable(f"etcd cannot serve now: {details.removeprefix('etcdserver: ')}", node=node)
+        return EtcdUnavailable(f"etcd is unavailable: {details.removeprefix('etcdserver: ')}", node=node)
     if code in {"UNAVAILABLE", "CANCELLED"}:
         for texts, message, hint in CONNECTION_FAILURES:
             if any(text in details.lower() for text in texts):
                 return EtcdUnavailable(message, hint=hint, node=node)
-        return EtcdUnavailable("etcd cannot be reached", hint=details, node=node)
+        return EtcdUnavailable("etcd is unreachable", hint=details, node=node)
     if code == "UNIMPLEMENTED":
-        return EtcdRefused("this etcd is too old for the call", hint=details, node=node)
+        return EtcdRefused("this etcd version does not support the request", hint=details, node=node)
     return EtcdRefused(details.removeprefix("etcdserver: ") or code, node=node)
 
 
 @dataclass(frozen=True)
 class MemberRow:
-    """A line of etcd's member list; a member that never started has no name."""
+    """An entry in etcd's member list. A member that has never started has no name."""
 
     id: str
     name: str
@@ -114,52 +114,52 @@ class MemberRow:
 
     @cached_property
     def hosts(self) -> tuple[str, ...]:
-        """The addresses at which its peers reach it."""
+        """The hosts in the member's peer URLs."""
         return tuple(url.split("//", 1)[-1].rsplit(":", 1)[0] for url in self.peer_urls)
 
 
-LARGEST_HASHED = 512 << 20  # bytes; a hash of more would hold up a member's clients for seconds
+LARGEST_HASHED = 512 << 20  # bytes; hashing a larger database would block the member's clients for seconds
 
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """What one etcd member says of itself; `error` says why it could not be asked."""
+    """The status that an etcd member reports. `error` is set if it could not be queried."""
 
     error: str = ""
     id: str = ""
-    cluster: str = ""  # its ID
-    other_cluster: bool = False  # whether it serves another than the others, as one that started without data does
-    leader: str = ""  # "" when the member knows of none
-    terms: tuple[int, ...] = ()  # of two readings
+    cluster: str = ""  # the cluster ID
+    other_cluster: bool = False  # its cluster ID differs from the other members', as after a start without data
+    leader: str = ""  # "" if the member knows of no leader
+    terms: tuple[int, ...] = ()  # the Raft term in two consecutive readings
     index: int = 0
     applied: int = 0
     version: str = ""
     storage_version: str = ""
-    downgrade: str = ""  # the version that the cluster may be taken back to now
+    downgrade: str = ""  # the target version of an enabled downgrade
     db_size: int = 0
     db_in_use: int = 0
     quota: int = 0
     learner: bool = False
     alarms: tuple[str, ...] = ()
     seconds: float = 0.0
-    linearizable: str = "not asked"  # "" when a read through the leader succeeded, else why not
+    linearizable: str = "not asked"  # "" if a linearizable read succeeded, otherwise the error
     hash: int | None = None  # HashKV at the snapshot's common revision
-    hash_late: bool = False  # whether that alone did not come in time
-    compacted: int = 0  # a hash covers the keys from this revision on
+    hash_late: bool = False  # only the HashKV call timed out
+    compacted: int = 0  # the compact revision, from which the hash starts
     revision: int = 0
 
 
 @dataclass(frozen=True)
 class Alarm:
-    """An alarm that is raised: NOSPACE or CORRUPT."""
+    """An active alarm: NOSPACE or CORRUPT."""
 
-    member: str  # its ID
+    member: str  # the member ID
     kind: str
 
 
 @dataclass(frozen=True)
 class HashKV:
-    """The hash of a member's keys at one revision; equal on members with the same compact revision."""
+    """The hash of a member's keys at a revision. It is equal on members with the same compact revision."""
 
     revision: int
     hash: int
@@ -183,31 +183,31 @@ STORED_AS = {
 
 
 def resource_prefix(resource: str) -> bytes:
-    """What the keys of a resource begin with, as API servers are started by default."""
+    """Return the key prefix of a resource, assuming the API server's default --etcd-prefix."""
     return f"/registry/{STORED_AS.get(resource, resource)}/".encode()
 
 
-def range_end(beginning: bytes) -> bytes:
-    """The end of the range of all keys that begin so."""
-    return beginning[:-1] + bytes([beginning[-1] + 1])
+def range_end(prefix: bytes) -> bytes:
+    """Return the end of the range that covers all keys with a prefix."""
+    return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
-WRITE_TEST_TTL = 30  # seconds until etcd itself removes the key of a write test
-STALLED_AFTER = 15.0  # seconds without a byte of a snapshot
+WRITE_TEST_TTL = 30  # seconds until etcd expires a write test's key
+STALLED_AFTER = 15.0  # seconds without data after which a snapshot stream counts as stalled
 SHA256_SIZE = 32  # bytes at the end of a snapshot
 ALARM = re.compile(r"alarm:(\w+)")
 CHANNEL_OPTIONS = (
     ("grpc.enable_http_proxy", 0),
-    # Tunnels reuse local ports: a channel must not inherit another's connection or its back-off.
+    # Tunnels reuse local ports, so a channel must not inherit another channel's connection or backoff.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.max_receive_message_length", 256 << 20),  # a page of 100 Secrets of the largest size has fewer bytes
+    ("grpc.max_receive_message_length", 256 << 20),  # enough for a page of 100 Secrets of the maximum size
 )
 
 
 class MemberClient:
-    """One member, asked over mTLS; every call ends by its deadline and raises an EtcdError when it fails."""
+    """An mTLS client for one member. Every call has a deadline and raises EtcdError on failure."""
 
     def __init__(
         self,
@@ -221,8 +221,8 @@ class MemberClient:
         node: str = "",
         certified: str = "",
     ) -> None:
-        """Credentials are PEM and stay in memory. `certified` is what its certificate names, if not the host."""
-        # gRPC and etcd3 take a quarter of a second to import; a command that asks no member should not pay for it.
+        """Credentials are PEM and stay in memory. `certified` is the name to verify, if it differs from `host`."""
+        # gRPC and etcd3 take 250 ms to import, which commands that never contact etcd should not pay.
         from cpkit.etcd import rpc
 
         self.node = node
@@ -247,11 +247,11 @@ class MemberClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection; calls under way end with EtcdUnavailable."""
+        """Close the connection. Calls in progress fail with EtcdUnavailable."""
         self.etcd3.close()
 
     def status(self) -> MemberStatus:
-        """Ask the member about itself; needs no quorum."""
+        """Return the member's status. This works without quorum."""
         reply = self._call(self.etcd3.maintenancestub.Status, self._rpc.StatusRequest())
         own = f"memberID:{reply.header.member_id} "
         alarms = (ALARM.search(error) for error in reply.errors if error.startswith(own))
@@ -269,43 +269,43 @@ class MemberClient:
             db_in_use=reply.dbSizeInUse,
             quota=reply.dbSizeQuota,
             learner=reply.isLearner,
-            # Unlike the call that lists alarms, this needs no quorum.
+            # Unlike the Alarm call, this works without quorum.
             alarms=tuple(alarm.group(1) for alarm in alarms if alarm),
             revision=reply.header.revision,
         )
 
     def members(self, *, linearizable: bool = True) -> tuple[MemberRow, ...]:
-        """List the members; agreed by a quorum if linearizable, else as this member knows them."""
+        """List the members, as agreed by a quorum if `linearizable`, or else from this member's local state."""
         request = self._rpc.MemberListRequest(linearizable=linearizable)
         return _members(self._call(self.etcd3.clusterstub.MemberList, request))
 
     def add_learner(self, *peer_urls: str) -> MemberRow:
-        """Add a member that does not vote yet."""
+        """Add a non-voting member."""
         request = self._rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
         return _member(self._call(self.etcd3.clusterstub.MemberAdd, request).member)
 
     def promote(self, member: str) -> tuple[MemberRow, ...]:
-        """Make a learner a voting member; refused until it has caught up with the leader."""
+        """Promote a learner to a voting member. etcd refuses until it has caught up with the leader."""
         request = self._rpc.MemberPromoteRequest(ID=int(member, 16))
         return _members(self._call(self.etcd3.clusterstub.MemberPromote, request))
 
     def remove(self, member: str) -> tuple[MemberRow, ...]:
-        """Remove a member from the cluster for good."""
+        """Permanently remove a member from the cluster."""
         request = self._rpc.MemberRemoveRequest(ID=int(member, 16))
         return _members(self._call(self.etcd3.clusterstub.MemberRemove, request))
 
     def move_leader(self, member: str) -> None:
-        """Transfer leadership to another voting member; refused unless this member leads."""
+        """Transfer leadership to another voting member. etcd refuses unless this member is the leader."""
         self._call(self.etcd3.maintenancestub.MoveLeader, self._rpc.MoveLeaderRequest(targetID=int(member, 16)))
 
     def alarms(self) -> tuple[Alarm, ...]:
-        """List the alarms raised in the cluster; needs quorum."""
+        """List the cluster's active alarms. This requires quorum."""
         request = self._rpc.AlarmRequest(action=self._rpc.AlarmRequest.GET)
         reply = self._call(self.etcd3.maintenancestub.Alarm, request)
         return tuple(Alarm(f"{row.memberID:x}", self._rpc.AlarmType.Name(row.alarm)) for row in reply.alarms)
 
     def disarm(self, alarm: Alarm) -> None:
-        """Disarm an alarm; etcd raises it again as soon as there is reason to."""
+        """Disarm an alarm. etcd raises it again if the cause remains."""
         kind = self._rpc.AlarmType.Value(alarm.kind)
         request = self._rpc.AlarmRequest(
             action=self._rpc.AlarmRequest.DEACTIVATE, memberID=int(alarm.member, 16), alarm=kind
@@ -313,11 +313,11 @@ class MemberClient:
         self._call(self.etcd3.maintenancestub.Alarm, request)
 
     def validate_downgrade(self, version: str) -> None:
-        """Ask whether the cluster may be downgraded to a minor, as 3.6; refused with etcd's reason."""
+        """Check that the cluster can be downgraded to a minor version such as 3.6; raise etcd's reason if not."""
         self._downgrade("VALIDATE", version)
 
     def enable_downgrade(self, version: str) -> None:
-        """Have the cluster write what a minor, as 3.6, understands, and let members of it join."""
+        """Switch the cluster to the storage format of a minor version such as 3.6, and let such members join."""
         self._downgrade("ENABLE", version)
 
     def cancel_downgrade(self) -> None:
@@ -325,50 +325,50 @@ class MemberClient:
         self._downgrade("CANCEL", "")
 
     def compact(self, revision: int, *, timeout: float | None = None) -> None:
-        """Compact the history before a revision, and return when it is gone from the database."""
+        """Compact the history before a revision, and wait until it is removed from the database."""
         request = self._rpc.CompactionRequest(revision=revision, physical=True)
         self._call(self.etcd3.kvstub.Compact, request, timeout)
 
     def defragment(self, *, timeout: float) -> None:
-        """Write the database file anew without free pages; the member answers nobody meanwhile."""
+        """Rewrite the database file without free pages. The member serves no requests meanwhile."""
         self._call(self.etcd3.maintenancestub.Defragment, self._rpc.DefragmentRequest(), timeout)
 
     def keys(self, start: bytes, end: bytes, *, revision: int, limit: int) -> tuple[bytes, ...]:
-        """Read the first keys of a range, as this member has them; an `end` of a zero byte is the end of all keys."""
+        """Read the first keys of a range from this member's local data. An `end` of one zero byte is unbounded."""
         request = self._rpc.RangeRequest(
             key=start, range_end=end, revision=revision, limit=limit, keys_only=True, serializable=True
         )
         return tuple(row.key for row in self._call(self.etcd3.kvstub.Range, request).kvs)
 
     def rows(self, start: bytes, end: bytes, *, revision: int, limit: int) -> tuple[Row, ...]:
-        """Read the first rows of a range at a revision, or as a quorum has them now if that is 0."""
+        """Read the first rows of a range at a revision. Revision 0 makes a linearizable read of the current data."""
         request = self._rpc.RangeRequest(
             key=start, range_end=end, revision=revision, limit=limit, serializable=bool(revision)
         )
         return tuple(Row(row.key, row.value) for row in self._call(self.etcd3.kvstub.Range, request).kvs)
 
     def count(self, start: bytes, end: bytes, *, revision: int) -> int:
-        """Count the keys of a range at a revision, as this member has them."""
+        """Count the keys in a range at a revision, from this member's local data."""
         request = self._rpc.RangeRequest(
             key=start, range_end=end, revision=revision, count_only=True, serializable=True
         )
         return int(self._call(self.etcd3.kvstub.Range, request).count)
 
     def hash_kv(self, revision: int = 0) -> HashKV:
-        """Hash this member's keys up to a revision, its newest if 0."""
+        """Hash this member's keys up to a revision, or up to the latest one if that is 0."""
         request = self._rpc.HashKVRequest(revision=revision)
         reply = self._call(self.etcd3.maintenancestub.HashKV, request)
-        # Before etcd 3.6 the reply does not name the revision that was hashed.
+        # Before etcd 3.6, the reply does not include the revision that was hashed.
         hashed = reply.hash_revision or revision or reply.header.revision
         return HashKV(hashed, reply.hash, reply.compact_revision)
 
     def probe(self, *, timeout: float | None = None) -> int:
-        """Read through the quorum; returns the revision it was served at."""
+        """Make a linearizable read, and return the revision at which it was served."""
         request = self._rpc.RangeRequest(key=b"\0", count_only=True)
         return int(self._call(self.etcd3.kvstub.Range, request, timeout).header.revision)
 
     def prove_write(self, key: bytes) -> int:
-        """Write a key and delete it again; returns the revision of the write."""
+        """Write a key, delete it, and return the revision of the write."""
         request = self._rpc.LeaseGrantRequest(TTL=WRITE_TEST_TTL)
         lease = self._call(self.etcd3.leasestub.LeaseGrant, request).ID
         try:
@@ -378,7 +378,7 @@ class MemberClient:
             self._call(self.etcd3.leasestub.LeaseRevoke, self._rpc.LeaseRevokeRequest(ID=lease))
 
     def snapshot(self, *, timeout: float) -> "Snapshot":
-        """Begin to stream the member's database; needs no quorum."""
+        """Start streaming the member's database. This works without quorum."""
         return Snapshot(self, self.etcd3.maintenancestub.Snapshot, self._rpc.SnapshotRequest(), timeout)
 
     def _downgrade(self, action: str, version: str) -> None:
@@ -393,10 +393,10 @@ class MemberClient:
 
 
 class Snapshot:
-    """A member's database in chunks, to be read once; reading it ends well only if its SHA-256 is right."""
+    """A member's database as a single-use stream of chunks. Reading fails at the end if the SHA-256 is wrong."""
 
     def __init__(self, client: MemberClient, method: Callable[..., Any], request: Any, timeout: float) -> None:
-        """Wait for the first chunk, which tells the size."""
+        """Wait for the first chunk, which carries the size."""
         self._node, self._timeout = client.node, timeout
         with translate_errors(self._node, timeout):
             self._replies = method(request, timeout)
@@ -420,10 +420,10 @@ class Snapshot:
         finally:
             self.close()
         if held_back != digest.digest():
-            raise EtcdRefused("the snapshot arrived damaged: its SHA-256 is not the one etcd sent", node=self._node)
+            raise EtcdRefused("the snapshot was corrupted in transfer: its SHA-256 does not match", node=self._node)
 
     def close(self) -> None:
-        """End the stream, wherever it is."""
+        """Cancel the stream."""
         self._closed.set()
         self._replies.cancel()
 
@@ -433,11 +433,11 @@ class Snapshot:
             with translate_errors(self._node, self._timeout):
                 return next(self._replies, None)
         except EtcdError as error:
-            self.close()  # ends the thread that watches for a stall, too
+            self.close()  # also ends the thread that watches for a stall
             if not self._stalled:
                 raise
-            text = f"etcd sent nothing for {STALLED_AFTER:g} s within its snapshot"
-            hint = "The member is frozen, or cut off from here."
+            text = f"the snapshot stalled: etcd sent nothing for {STALLED_AFTER:g} s"
+            hint = "The member is frozen, or unreachable from this machine."
             raise EtcdTimeout(text, hint=hint, node=self._node) from error
         finally:
             self._waiting_since = None

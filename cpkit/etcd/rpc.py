@@ -1,7 +1,7 @@
-"""Import etcd3 with stubs of a current etcd.
+"""Import etcd3 with gRPC stubs for current etcd versions.
 
-etcd3 0.12.0 ships stubs that need a protobuf of 2019, and lack learners, HashKV and downgrades. It uses them as the
-module `etcd3.etcdrpc` alone, so ours take that name before etcd3 is first imported.
+The stubs in etcd3 0.12.0 need a protobuf release from 2019, and lack learners, HashKV and downgrades. etcd3 only uses
+them through the module `etcd3.etcdrpc`, so cpkit installs its own under that name before etcd3 is first imported.
 """
 
 import os
@@ -9,11 +9,11 @@ import sys
 from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 
-# gRPC reads these when it is imported. Its core writes every failed handshake to stderr; the same failure reaches the
-# caller as an error.
+# gRPC reads these variables on import. By default it logs every failed handshake to stderr, although the caller
+# receives the same failure as an error.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-# Before 1.80, gRPC works on a connection only while a call waits, or this often: a restarted member would seem down
-# for 20 s.
+# Before 1.80, gRPC polls a connection only during a call or at this interval. With the default, a restarted member
+# would appear to be down for 20 s.
 os.environ.setdefault("GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS", "100")
 
 import grpc
@@ -23,13 +23,13 @@ from cpkit.etcd import etcd_pb2
 
 
 def _stub_of(service: ServiceDescriptorProto) -> Callable[[grpc.Channel], SimpleNamespace]:
-    """Make what grpcio-tools would generate: an object with a call for each method."""
+    """Build the equivalent of a grpcio-tools stub: an object with one callable per method."""
 
     def stub(channel: grpc.Channel) -> SimpleNamespace:
         calls = SimpleNamespace()
         for method in service.method:
             kind = "_".join(
-                "stream" if each else "unary" for each in (method.client_streaming, method.server_streaming)
+                "stream" if streaming else "unary" for streaming in (method.client_streaming, method.server_streaming)
             )
             request, reply = (
                 getattr(etcd_pb2, name.rpartition(".")[2]) for name in (method.input_type, method.output_type)
@@ -57,7 +57,7 @@ __all__ = ["Client", "etcdrpc"]
 
 
 class Client(Etcd3Client):  # type: ignore[misc]
-    """etcd3's client, given its certificates as bytes instead of file names."""
+    """An etcd3 client that takes certificates as bytes instead of file names."""
 
     def _get_secure_creds(self, ca_cert: bytes, cert_key: bytes, cert_cert: bytes) -> grpc.ChannelCredentials:
         return grpc.ssl_channel_credentials(ca_cert, cert_key, cert_cert)

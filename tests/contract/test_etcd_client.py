@@ -177,7 +177,7 @@ def test_requests_to_a_frozen_member_end_at_their_timeout(
         )
         for read in calls:
             start = time.monotonic()
-            with pytest.raises(EtcdTimeout, match=r"cp3: etcd did not answer within 0\.5 s"):
+            with pytest.raises(EtcdTimeout, match=r"cp3: etcd did not respond within 0\.5 s"):
                 read()
             assert 0.4 < time.monotonic() - start < 10
     assert eventually(known.probe) > 0
@@ -242,9 +242,9 @@ def test_tls_errors_say_which_side_is_wrong(
         return f"{caught.value} {caught.value.hint}"
 
     assert "etcd did not accept the client certificate" in error_text(member.port, ca, foreign_cert, foreign_key)
-    assert "not signed by the given CA" in error_text(member.port, other_ca.ca(), cert, key)
-    assert "lacks the name" in error_text(member.port, ca, cert, key, host=UNNAMED_HOST)
-    assert "cannot be used" in error_text(member.port, ca, cert, foreign_key)
+    assert "not signed by the expected CA" in error_text(member.port, other_ca.ca(), cert, key)
+    assert "not valid for the expected name" in error_text(member.port, ca, cert, key, host=UNNAMED_HOST)
+    assert "or key is invalid" in error_text(member.port, ca, cert, foreign_key)
     assert "refused the connection" in error_text(free_port(), ca, cert, key)
     with member.client() as client:
         assert read(client)
