@@ -1,1 +1,1 @@
-"""Keep a cluster as its custom resources ask: health, certificates, versions and backups."""
+"""The operator, which reconciles health, certificates, versions and backups with cpkit's custom resources."""

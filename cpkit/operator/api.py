@@ -1,4 +1,4 @@
-"""The Kubernetes API as the operator uses it: its objects, its inventory, and the Lease of its leader."""
+"""The operator's access to the Kubernetes API: custom resources, the inventory Secret, and the leader Lease."""
 
 import base64
 import secrets
@@ -23,7 +23,7 @@ from cpkit.operator.rules import timestamp
 from cpkit.paths import replace_file
 
 VERSION = "v1alpha1"
-# The keys of that Secret, and where the files are in an inventory.
+# Key in the inventory Secret -> path in the inventory directory.
 INVENTORY_FILES = {
     "hosts.yml": "hosts.yml",
     "all.yml": "group_vars/all.yml",
@@ -31,10 +31,10 @@ INVENTORY_FILES = {
     "id_ed25519": "id_ed25519",
 }
 LEASE = "cpkit-operator"
-# A leader that cannot renew its Lease ends within 3 + 4 + 2 x 2 + 3 s; only then does it expire for the others.
+# A leader that cannot renew its Lease exits within 3 + 4 + 2 x 2 + 3 s, before another replica can take it.
 LEASE_SECONDS, RENEW_SECONDS, RETRY_SECONDS = 14, 4, 3
 REQUEST_TIMEOUT, CONNECT_TIMEOUT, RETRY_PAUSE = 2.0, 0.6, 0.2
-RESTARTING = {429, 500, 503}  # what an API server answers while it stops, starts, or has no etcd
+RESTARTING = {429, 500, 503}  # responses from an API server that is stopping, starting, or without etcd
 CONFLICT = 409
 LONGEST_EVENT = 1024
 
@@ -49,14 +49,14 @@ class Objects:
         return f"/apis/{GROUP}/{VERSION}/namespaces/{NAMESPACE}/{plural}" + (f"/{name}" if name else "")
 
     def get(self, plural: str, name: str) -> dict[str, Any]:
-        """An object; empty if there is none."""
+        """Return an object, or an empty dict if it does not exist."""
         return self.api.get(self.path(plural, name)) or {}
 
     def items(self, plural: str) -> list[dict[str, Any]]:
         return [*self.api.items(self.path(plural))]
 
     def create(self, plural: str, kind: str, metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> bool:
-        """Create an object, unless it is there already."""
+        """Create an object; return False if it already exists."""
         body = {"apiVersion": f"{GROUP}/{VERSION}", "kind": kind, "metadata": metadata, "spec": spec}
         try:
             self.api.request("POST", self.path(plural), body)
@@ -76,7 +76,7 @@ class Objects:
         self.api.request("PATCH", f"{self.path(plural, name)}/status", {"status": status})
 
     def event(self, about: Mapping[str, Any], reason: str, message: str, *, kind: str = "Warning") -> None:
-        """Post an event, which `kubectl describe` shows with the object."""
+        """Post an Event, which `kubectl describe` shows for the object."""
         meta, now = about["metadata"], timestamp(datetime.now(UTC))
         fields = {"apiVersion": about["apiVersion"], "kind": about["kind"], "name": meta["name"], "uid": meta["uid"]}
         body = {
@@ -93,9 +93,9 @@ class Objects:
         self.api.request("POST", f"/api/v1/namespaces/{NAMESPACE}/events", body)
 
     def kinds(self) -> list[dict[str, Any]]:
-        """What the API server has of cpkit's kinds; nothing before they are defined."""
-        found: dict[str, Any] = self.api.get(f"/apis/{GROUP}/{VERSION}") or {}
-        return [*found.get("resources", ())]
+        """Return the API resources in cpkit's group; the list is empty until the CRDs exist."""
+        discovery: dict[str, Any] = self.api.get(f"/apis/{GROUP}/{VERSION}") or {}
+        return [*discovery.get("resources", ())]
 
     def namespace(self) -> dict[str, Any]:
         return self.api.get(f"/api/v1/namespaces/{NAMESPACE}") or {"metadata": {"deletionTimestamp": ""}}
@@ -103,11 +103,11 @@ class Objects:
 
 @dataclass
 class InventorySecret:
-    """The inventory in its Secret, and a copy of it in memory that cpkit's commands read and change."""
+    """The inventory Secret, with a working copy on tmpfs that cpkit commands read and modify."""
 
     api: Api
     directory: Path
-    _held: dict[str, bytes] = field(default_factory=dict, repr=False)
+    _synced: dict[str, bytes] = field(default_factory=dict, repr=False)
     _reading: Lock = field(default_factory=Lock, repr=False)
 
     @property
@@ -115,48 +115,48 @@ class InventorySecret:
         return f"/api/v1/namespaces/{NAMESPACE}/secrets/{SECRET}"
 
     def read(self) -> Path:
-        """Bring the copy up to date; while the API fails, it stays as it is."""
+        """Update the working copy from the Secret. If the API is unavailable, keep the existing copy."""
         with self._reading:
             try:
                 secret = self.api.get(self.path)
             except CpkitError:
-                if not self._held:
+                if not self._synced:
                     raise
                 return self.directory
             if not secret:
-                raise UsageError(f"there is no Secret {SECRET}", hint="Make it: cpkit operator install")
-            found = {key: base64.b64decode(secret["data"][key]) for key in INVENTORY_FILES}
-            for key, data in found.items():
-                if self._held.get(key) != data:  # what a command has changed here stays until it is saved
+                raise UsageError(f"Secret {SECRET} does not exist", hint="Create it: cpkit operator install")
+            contents = {key: base64.b64decode(secret["data"][key]) for key in INVENTORY_FILES}
+            for key, data in contents.items():
+                if self._synced.get(key) != data:  # keep a command's local changes until they are saved
                     path = self.directory / INVENTORY_FILES[key]
                     path.parent.mkdir(parents=True, exist_ok=True)
                     replace_file(path, data.decode(), mode=0o600)
-            self._held = found
+            self._synced = contents
             return self.directory
 
     def save(self) -> None:
-        """Keep what a command has changed in the copy, as an upgrade does with the versions."""
+        """Write a command's changes back to the Secret, such as the new versions after an upgrade."""
         with self._reading:
-            now = {key: (self.directory / path).read_bytes() for key, path in INVENTORY_FILES.items()}
-            if changed := {key: data for key, data in now.items() if data != self._held[key]}:
+            contents = {key: (self.directory / path).read_bytes() for key, path in INVENTORY_FILES.items()}
+            if changed := {key: data for key, data in contents.items() if data != self._synced[key]}:
                 encoded = {key: base64.b64encode(data).decode() for key, data in changed.items()}
                 self.api.request("PATCH", self.path, {"data": encoded})
-                self._held = now
+                self._synced = contents
 
 
 def patient(call: Callable[..., Any]) -> Callable[..., Any]:
-    """A call of the client that asks again while an API server restarts, as there are others, but gives up in time.
+    """Wrap a client call to retry for a limited time, because another API server may respond while one restarts.
 
-    It fails only in the way that its caller expects.
+    Every failure is raised as ApiException, the only error that the leader election handles.
     """
 
     @wraps(call)
-    def limited(*words: Any, **options: Any) -> Any:
+    def limited(*args: Any, **options: Any) -> Any:
         end = monotonic() + REQUEST_TIMEOUT
         while True:
-            left = max(0.1, end - monotonic())  # a pause may have taken longer
+            left = max(0.1, end - monotonic())  # the sleep may have overrun the deadline
             try:
-                return call(*words, **options, _request_timeout=(min(CONNECT_TIMEOUT, left), left))
+                return call(*args, **options, _request_timeout=(min(CONNECT_TIMEOUT, left), left))
             except (HTTPError, OSError) as error:
                 failure = ApiException(status=0, reason=str(error))
             except ApiException as error:
@@ -171,24 +171,24 @@ def patient(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Lease(LeaseLock):  # type: ignore[misc]
-    """The Lease of the replica that acts. A silent API server cannot keep a lost one alive."""
+    """The leader's Lease. Requests time out, so that a hung API server cannot hide the loss of the Lease."""
 
     def __init__(self, answered: Callable[[], None]) -> None:
         super().__init__(LEASE, NAMESPACE, f"{socket.gethostname()}_{secrets.token_hex(4)}")
         configuration = Configuration.get_default_copy()
-        configuration.retries = False  # each would have the whole time again
+        configuration.retries = False  # every retry would get the full timeout again
         self.api_instance = CoordinationV1Api(ApiClient(configuration))
         self._answered = answered
         for name in ("read_namespaced_lease", "create_namespaced_lease", "replace_namespaced_lease"):
             setattr(self.api_instance, name, patient(getattr(self.api_instance, name)))
 
     def get(self, name: str, namespace: str) -> tuple[bool, Any]:
-        found, lease = super().get(name, namespace)
-        if found or lease.status:
+        exists, lease = super().get(name, namespace)
+        if exists or lease.status:
             self._answered()
-        return found, lease
+        return exists, lease
 
     def release(self) -> None:
-        """Let another replica lead at once."""
+        """Release the Lease, so that another replica can take over immediately."""
         body = {"spec": {"holderIdentity": None}}
         self.api_instance.patch_namespaced_lease(self.name, self.namespace, body, _request_timeout=REQUEST_TIMEOUT)

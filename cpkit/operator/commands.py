@@ -1,4 +1,4 @@
-"""Run cpkit's own commands: what the operator does is what somebody at a terminal would do."""
+"""Run cpkit commands as subprocesses, so that the operator does exactly what an administrator would."""
 
 import asyncio
 import json
@@ -15,17 +15,17 @@ from cpkit.processes import with_death_signal
 if TYPE_CHECKING:
     from cpkit.operator.api import InventorySecret
 
-STOP_TIMEOUT = 10.0  # seconds a command may take to end when the operator has to
+STOP_TIMEOUT = 10.0  # seconds that a command gets to exit when the operator shuts down
 LONGEST_LINE = 1 << 24
 
 
 class CommandFailed(CpkitError):
-    """A command ended with an error, which it wrote at the end, with its advice."""
+    """A command failed. The message and hint are parsed from the end of its stderr."""
 
-    def __init__(self, code: int, said: str) -> None:
-        _, marked, error = f"\n{said}".rpartition("\nError: ")
-        lines = [line.strip() for line in (error if marked else said).splitlines() if line.strip()]
-        message, *hint = lines if marked else lines[-1:] or ["it gave no reason"]
+    def __init__(self, code: int, stderr: str) -> None:
+        _, marked, error = f"\n{stderr}".rpartition("\nError: ")
+        lines = [line.strip() for line in (error if marked else stderr).splitlines() if line.strip()]
+        message, *hint = lines if marked else lines[-1:] or ["the command gave no reason"]
         super().__init__(message, hint=" ".join(hint))
         self.code = Exit(code) if code in set(Exit) else Exit.FAILED
 
@@ -44,14 +44,14 @@ class Commands:
     inventory: "InventorySecret"
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def run(self, *words: str, name: str = "", on_step: OnStep = _ignore) -> Mapping[str, Any]:
-        """Run a command, report the steps that it begins, and return its result; CommandFailed if it fails.
+    async def run(self, *args: str, name: str = "", on_step: OnStep = _ignore) -> Mapping[str, Any]:
+        """Run a command, report each step as it starts, and return the result; raise CommandFailed if it fails.
 
-        The `name` of an object comes last, and is never taken for an option.
+        `name` is passed after `--`, so it is never parsed as an option.
         """
         async with self.busy:
             inventory = await asyncio.to_thread(self.inventory.read)
-            argv = [sys.executable, "-m", "cpkit", *words, "--inventory", str(inventory), "--output", "json"]
+            argv = [sys.executable, "-m", "cpkit", *args, "--inventory", str(inventory), "--output", "json"]
             argv += ["--", name] if name else []
             process = await asyncio.create_subprocess_exec(
                 *with_death_signal(argv, signal.SIGTERM), stdin=None, stdout=PIPE, stderr=PIPE, limit=LONGEST_LINE
@@ -64,20 +64,20 @@ class Commands:
 
 
 async def _follow(process: Process, on_step: OnStep) -> Mapping[str, Any]:
-    assert process.stdout is not None  # noqa: S101 - both were asked for
+    assert process.stdout is not None  # noqa: S101 - both are pipes
     assert process.stderr is not None  # noqa: S101
     errors = asyncio.create_task(process.stderr.read())
     text = ""
     output: dict[str, Any] = {}
     async for line in process.stdout:  # JSON lines, or one indented document
         text = line.decode() if line.startswith(b"{") else text + line.decode()
-        if line[:1] in b"{}" and (found := _parse(text)) is not None:
-            output = found
+        if line[:1] in b"{}" and (document := _parse(text)) is not None:
+            output = document
             if output.get("event") == "step" and output["state"] == "started":
                 await on_step(output["step"])
-    said = (await errors).decode(errors="replace")
+    stderr = (await errors).decode(errors="replace")
     if code := await process.wait():
-        raise CommandFailed(code, said)
+        raise CommandFailed(code, stderr)
     return output
 
 
@@ -89,7 +89,7 @@ def _parse(text: str) -> dict[str, Any] | None:
 
 
 async def _stop(process: Process) -> None:
-    """End a command that still runs: the next leader resumes it."""
+    """Stop a command that is still running. The next leader resumes it."""
     if process.returncode is not None:
         return
     process.terminate()

@@ -1,4 +1,4 @@
-"""Bring the cluster to what its custom resources ask for."""
+"""The controllers that reconcile the cluster with its custom resources."""
 
 import asyncio
 import logging
@@ -47,11 +47,11 @@ from cpkit.snapshot.leaves import due_leaves
 from cpkit.snapshot.model import Snapshot
 
 CLUSTER = "cluster"  # the name of the only ControlPlane
-READ_INTERVAL = 60.0  # seconds between two readings of all nodes
-LOOK_INTERVAL = 2.0  # seconds in which a changed spec is noticed; it is in memory, so looking costs no request
-CATALOGUE_INTERVAL = 600.0  # seconds in which a backup that somebody else has taken appears
-BACKUP_RETRIES = 12  # in some six hours
-CASCADE_TIME = 5.0  # seconds in which every API server knows that the definition of a kind is being deleted
+READ_INTERVAL = 60.0  # seconds between snapshots of the nodes
+LOOK_INTERVAL = 2.0  # seconds between checks for a changed spec; these read kopf's cache, not the API
+CATALOG_INTERVAL = 600.0  # seconds between scans for backups that were taken outside the operator
+BACKUP_RETRIES = 12  # over about six hours
+CASCADE_TIME = 5.0  # seconds for every API server to learn that a CRD is being deleted
 REASONS = {Exit.LOCKED: "Locked", Exit.REFUSED: "Refused", Exit.UNKNOWN: "NodeUnknown"}
 log = logging.getLogger(__name__)
 Object = Mapping[str, Any]
@@ -59,7 +59,7 @@ Object = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Reading:
-    """The cluster as it was read last."""
+    """The latest snapshot of the cluster, with its findings and the work that is due."""
 
     snapshot: Snapshot
     findings: tuple[Finding, ...]
@@ -68,27 +68,27 @@ class Reading:
 
 @dataclass
 class Operator:
-    """What the controllers share."""
+    """State that the controllers share."""
 
     objects: Objects
     commands: Commands
     metrics: Metrics
-    status: dict[str, Any]  # of the ControlPlane
-    generation: int = 0  # of its spec, as it was last acted on
+    status: dict[str, Any]  # the ControlPlane's status
+    generation: int = 0  # the ControlPlane generation that was last acted on
     reading: Reading | None = None
     done: Condition = field(default_factory=lambda: upgrading("Idle"))  # the last change that succeeded
-    shown: Condition = field(default_factory=lambda: upgrading("Idle"))  # that, or what is changed, or why nothing is
-    retries: dict[str, Retry] = field(default_factory=dict)  # by the reason of the change
+    shown: Condition = field(default_factory=lambda: upgrading("Idle"))  # the current Upgrading condition
+    retries: dict[str, Retry] = field(default_factory=dict)  # keyed by the change's reason
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def load_cluster(self) -> Cluster:
-        """Load the inventory as the Secret has it now."""
+        """Load the current inventory from the Secret."""
         return load_inventory(self.commands.inventory.read())
 
     def create_control_plane(self) -> None:
-        """Create the only ControlPlane, unless it is there; it asks for the version that the inventory has."""
+        """Create the ControlPlane, with the inventory's Kubernetes version, unless it exists."""
         version = ""
-        with suppress(CpkitError):  # its status then says what is wrong with the inventory
+        with suppress(CpkitError):  # the ControlPlane's status will report an invalid inventory
             version = str(self.load_cluster().spec.kubernetes)
         spec = {"kubernetesVersion": version} if version else {}
         if self.objects.create(CONTROL_PLANES, "ControlPlane", {"name": CLUSTER}, spec):
@@ -96,7 +96,7 @@ class Operator:
             self.objects.patch_status(CONTROL_PLANES, CLUSTER, self.status)
 
     def read_cluster(self, renew_before: float) -> None:
-        """Read all nodes, and judge them; certificates are due when they expire within so many days."""
+        """Read and check all nodes. Certificates are due if they expire within `renew_before` days."""
         cluster = self.load_cluster()
         snapshot = collect(cluster)
         due = Due(
@@ -110,14 +110,14 @@ class Operator:
         self.metrics.publish_health(snapshot, self.reading.findings)
 
     def default_store(self) -> str:
-        """The inventory's store for backups; empty if it has none."""
+        """Return the inventory's backup location, or "" if it has none."""
         return self.load_cluster().spec.backup_store
 
     def store_for(self, spec: Object) -> str:
-        """Where a backup goes."""
+        """Return the backup location for a Backup."""
         store: str = spec.get("store") or self.default_store()
         if not store:
-            raise UsageError("no store is given: set spec.store, or backup_store in the inventory")
+            raise UsageError("no backup location is configured: set spec.store, or backup_store in the inventory")
         return store
 
 
@@ -129,12 +129,12 @@ def index_by_name(name: str, body: Any, **_: Any) -> Mapping[str, Object]:
 
 @kopf.on.startup()
 async def start_controllers(memo: Any, **kwargs: Any) -> None:
-    """Start the controllers that look at their objects again and again, in memory, where watches bring every change."""
+    """Start the controllers that poll kopf's in-memory indexes, which watches keep up to date."""
     operator: Operator = memo.operator
     for control, kind, interval in (
         (report_health, CONTROL_PLANES, READ_INTERVAL),
         (change_control_plane, CONTROL_PLANES, LOOK_INTERVAL),
-        (sync_backups, CONTROL_PLANES, CATALOGUE_INTERVAL),
+        (sync_backups, CONTROL_PLANES, CATALOG_INTERVAL),
         (follow_schedule, SCHEDULES, LOOK_INTERVAL),
     ):
         operator.tasks.add(asyncio.create_task(_repeat(control, operator, kwargs[kind], interval)))
@@ -142,10 +142,10 @@ async def start_controllers(memo: Any, **kwargs: Any) -> None:
 
 
 async def keep_control_plane(operator: Operator, index: Any) -> None:
-    """Create the ControlPlane again when somebody has deleted it: without it, nothing is looked at."""
+    """Recreate the ControlPlane if it is deleted, because health checks and changes depend on it."""
     while True:
         await asyncio.sleep(LOOK_INTERVAL)
-        if not index and not operator.commands.busy.locked():  # an upgrade writes the inventory's version at its end
+        if not index and not operator.commands.busy.locked():  # an upgrade updates the inventory's version last
             with suppress(CpkitError):
                 await asyncio.to_thread(operator.create_control_plane)
 
@@ -153,26 +153,26 @@ async def keep_control_plane(operator: Operator, index: Any) -> None:
 async def _repeat(
     control: Callable[[Operator, Object], Awaitable[None]], operator: Operator, index: Any, interval: float
 ) -> None:
-    """Call a controller for each object, time and again, and later each time that it fails."""
+    """Call a controller for each object in a loop, with backoff after failures."""
     pause = LOOK_INTERVAL
     while True:
         failed = False
-        for each in [body for held in index.values() for body in held]:
+        for body in [body for bodies in index.values() for body in bodies]:
             try:
-                await control(operator, each)
+                await control(operator, body)
             except CpkitError as error:
                 failed = True
                 log.warning("%s: %s", control.__name__, error)
             except Exception:
                 failed = True
                 log.exception("%s failed", control.__name__)
-        usual = interval if index else LOOK_INTERVAL
-        pause = max(usual, min(2 * pause, READ_INTERVAL)) if failed else usual
+        normal = interval if index else LOOK_INTERVAL
+        pause = max(normal, min(2 * pause, READ_INTERVAL)) if failed else normal
         await asyncio.sleep(pause)
 
 
 async def report_health(operator: Operator, control_plane: Object) -> None:
-    """Read all nodes, and say how they are, or why that is not known."""
+    """Read all nodes, and report their health or why it is unknown."""
     operator.generation = operator.generation or control_plane["metadata"]["generation"]
     with operator.metrics.reconcile("health"):
         try:
@@ -187,19 +187,19 @@ async def report_health(operator: Operator, control_plane: Object) -> None:
 
 
 async def write_status(operator: Operator) -> None:
-    """Write the status of the ControlPlane: how the nodes were when they were read, and what is being changed."""
+    """Write the ControlPlane's status from the latest snapshot and the change in progress."""
     if operator.reading is None:
         return
-    seen, now = operator.reading, datetime.now(UTC)
+    reading, now = operator.reading, datetime.now(UTC)
     operator.status = control_plane_status(
-        seen.snapshot, seen.findings, operator.shown, operator.status, operator.generation, now
+        reading.snapshot, reading.findings, operator.shown, operator.status, operator.generation, now
     )
     await asyncio.to_thread(operator.objects.patch_status, CONTROL_PLANES, CLUSTER, operator.status)
 
 
 async def change_control_plane(operator: Operator, control_plane: Object) -> None:
-    """Renew certificates and upgrade, when either is due."""
-    if operator.reading is None or operator.commands.busy.locked():  # what is due may be another thing by then
+    """Renew certificates or upgrade the cluster, if either is due."""
+    if operator.reading is None or operator.commands.busy.locked():  # the running command may change what is due
         return
     operator.generation, now = control_plane["metadata"]["generation"], datetime.now(UTC)
     failed = {
@@ -217,11 +217,11 @@ async def change_control_plane(operator: Operator, control_plane: Object) -> Non
 
 
 async def _carry_out(operator: Operator, control_plane: Object, change: Change) -> Condition:
-    """Run the command of a change, and show its steps; returns how it ended."""
+    """Run a change's command and report its steps; return the resulting condition."""
 
     async def show(step: str) -> None:
         operator.shown = upgrading(change.reason, f"{change.message}: {step}", now=True)
-        with suppress(CpkitError):  # an API server may just be restarting
+        with suppress(CpkitError):  # an API server may be restarting
             await write_status(operator)
 
     try:
@@ -236,23 +236,25 @@ async def _carry_out(operator: Operator, control_plane: Object, change: Change) 
         again = datetime.now(UTC) + retry_delay(failures)
         operator.retries[change.reason] = Retry(ended, failures, again, operator.generation)
     else:
-        text = result.get("availability") or "nothing was to be done"
+        text = result.get("availability") or "nothing to do"
         ended = operator.done = upgrading("Done", f"{change.message}: {text}")
         operator.retries.pop(change.reason, None)
         if change.version:
             operator.status["appliedVersion"] = change.version
-    await tell(operator, control_plane, ended.reason, ended.message, "Normal" if ended is operator.done else "Warning")
+    await post_event(
+        operator, control_plane, ended.reason, ended.message, "Normal" if ended is operator.done else "Warning"
+    )
     return ended
 
 
-async def tell(operator: Operator, about: Object, reason: str, message: str, kind: str = "Warning") -> None:
-    """Post an event, if that can be done."""
+async def post_event(operator: Operator, about: Object, reason: str, message: str, kind: str = "Warning") -> None:
+    """Post an Event, ignoring failures."""
     with suppress(CpkitError):
         await asyncio.to_thread(operator.objects.event, about, reason, message, kind=kind)
 
 
 async def follow_schedule(operator: Operator, schedule: Object) -> None:
-    """Create a Backup whenever the schedule says so, unless its last one is still tried."""
+    """Create a Backup when the schedule is due, unless its previous Backup is still pending."""
     meta, spec, status = schedule["metadata"], schedule["spec"], schedule.get("status", {})
     objects, name = operator.objects, meta["name"]
     since = datetime.fromisoformat(status.get("lastScheduleTime") or meta["creationTimestamp"])
@@ -262,17 +264,17 @@ async def follow_schedule(operator: Operator, schedule: Object) -> None:
     except UsageError as error:
         due, message = None, str(error)
     if status.get("observedGeneration") != meta["generation"]:
-        seen = {"observedGeneration": meta["generation"], "message": message}
-        await asyncio.to_thread(objects.patch_status, SCHEDULES, name, seen)
+        observed = {"observedGeneration": meta["generation"], "message": message}
+        await asyncio.to_thread(objects.patch_status, SCHEDULES, name, observed)
         if message:
-            await tell(operator, schedule, "InvalidSchedule", message)
+            await post_event(operator, schedule, "InvalidSchedule", message)
     if due is None:
         return
     owner = {"apiVersion": f"{GROUP}/{VERSION}", "kind": "BackupSchedule", "name": name, "uid": meta["uid"]}
-    metadata = {"name": f"{name}-{due:%Y%m%d%H%M}", "ownerReferences": [owner]}  # the same after a leader's death
+    metadata = {"name": f"{name}-{due:%Y%m%d%H%M}", "ownerReferences": [owner]}  # a new leader picks the same name
     wanted = {key: spec[key] for key in ("store", "recipients", "deletionPolicy") if key in spec}
     now, backups = datetime.now(UTC), await asyncio.to_thread(objects.items, BACKUPS)
-    if not any(is_pending(each, meta["uid"], wanted, now) for each in backups):
+    if not any(is_pending(backup, meta["uid"], wanted, now) for backup in backups):
         await asyncio.to_thread(objects.create, BACKUPS, "Backup", metadata, wanted)
     await asyncio.to_thread(
         objects.patch_status, SCHEDULES, name, {"lastScheduleTime": timestamp(due), "message": None}
@@ -281,7 +283,7 @@ async def follow_schedule(operator: Operator, schedule: Object) -> None:
 
 @kopf.on.create(GROUP, VERSION, BACKUPS, retries=BACKUP_RETRIES)
 async def take_backup(name: str, spec: Any, body: Any, memo: Any, retry: int, **_: Any) -> None:
-    """Take a backup, unless the object describes one that exists."""
+    """Take a backup, unless the object refers to an existing one."""
     operator: Operator = memo.operator
     if "backup" in spec or body.get("status", {}).get("backup"):
         return
@@ -300,7 +302,7 @@ async def take_backup(name: str, spec: Any, body: Any, memo: Any, retry: int, **
         phase = "Failed" if retry + 1 >= BACKUP_RETRIES else "Retrying"
         with suppress(CpkitError):
             await note(phase=phase, message=str(error))
-        await tell(operator, body, f"Backup{phase}", str(error))
+        await post_event(operator, body, f"Backup{phase}", str(error))
         raise _later(error, retry) from error
     if schedule := owner_of(body):
         await prune(operator, schedule, store)
@@ -308,25 +310,25 @@ async def take_backup(name: str, spec: Any, body: Any, memo: Any, retry: int, **
 
 
 def _later(error: Exception, retry: int) -> kopf.TemporaryError:
-    """Have kopf call a handler again, later each time."""
+    """Return the error that makes kopf retry a handler, with backoff."""
     return kopf.TemporaryError(str(error), delay=retry_delay(retry + 1).total_seconds())
 
 
 async def prune(operator: Operator, uid: str, store: str) -> None:
-    """Keep as many backups in a store as a schedule asks for, once a new one is there, and none that failed."""
-    for each in await asyncio.to_thread(operator.objects.items, BACKUPS):
-        if owner_of(each) == uid and each.get("status", {}).get("phase") == "Failed":
-            await asyncio.to_thread(operator.objects.delete, BACKUPS, each["metadata"]["name"])
+    """After a successful backup, apply the schedule's retention rules and delete its failed Backups."""
+    for backup in await asyncio.to_thread(operator.objects.items, BACKUPS):
+        if owner_of(backup) == uid and backup.get("status", {}).get("phase") == "Failed":
+            await asyncio.to_thread(operator.objects.delete, BACKUPS, backup["metadata"]["name"])
     schedules = await asyncio.to_thread(operator.objects.items, SCHEDULES)
     default = await asyncio.to_thread(operator.default_store)
-    stores = [same_place(each["spec"].get("store") or default) for each in schedules]
+    stores = [same_place(schedule["spec"].get("store") or default) for schedule in schedules]
     for schedule in schedules:
         if schedule["metadata"]["uid"] != uid:
             continue
         name, keep = schedule["metadata"]["name"], schedule["spec"].get("keep", {})
         status: dict[str, Any] = {"lastSuccessfulTime": timestamp(datetime.now(UTC)), "message": None}
         if any(keep.values()) and stores.count(same_place(store)) > 1:
-            status["message"] = "nothing was pruned: another schedule keeps backups in the same store"
+            status["message"] = "nothing was pruned: another schedule uses the same backup location"
         elif any(keep.values()):
             rules = [word for rule in ("last", *PERIODS) for word in (f"--keep-{rule}", str(keep.get(rule, 0)))]
             try:
@@ -340,7 +342,7 @@ async def prune(operator: Operator, uid: str, store: str) -> None:
 
 @kopf.on.delete(GROUP, VERSION, BACKUPS, when=lambda spec, **_: spec.get("deletionPolicy") == "Delete")
 async def delete_backup(body: Any, memo: Any, retry: int, **_: Any) -> None:
-    """Delete the data of a Backup whose policy asks for it."""
+    """Delete the data of a Backup whose deletionPolicy is Delete."""
     operator, status = memo.operator, body.get("status", {})
     if not status.get("backup"):
         return
@@ -352,25 +354,25 @@ async def delete_backup(body: Any, memo: Any, retry: int, **_: Any) -> None:
             where = ("--store", status["store"], "--ignore-not-found", "--yes")
             await operator.commands.run("backup", "delete", *where, name=status["backup"])
     except CpkitError as error:
-        message = f"its data was not deleted: {error}"
+        message = f"the backup's data was not deleted: {error}"
         with suppress(CpkitError):
             name = body["metadata"]["name"]
             await asyncio.to_thread(operator.objects.patch_status, BACKUPS, name, {"message": message})
-        await tell(operator, body, "DataNotDeleted", message)
+        await post_event(operator, body, "DataNotDeleted", message)
         raise _later(error, retry) from error
 
 
 def _deleted_in_cascade(objects: Objects, backup: Object) -> bool:
-    verbs = next((each["verbs"] for each in objects.kinds() if each["name"] == BACKUPS), ())
+    verbs = next((resource["verbs"] for resource in objects.kinds() if resource["name"] == BACKUPS), ())
     return deleted_in_cascade(backup, objects.items(SCHEDULES), objects.namespace(), verbs)
 
 
 async def sync_backups(operator: Operator, *_: Object) -> None:
-    """Have Backups describe what is in every store that is in use; one that does not answer changes nothing."""
+    """Sync Backup objects with every backup location in use. An unreachable location is skipped."""
     backups = await asyncio.to_thread(operator.objects.items, BACKUPS)
     default = await asyncio.to_thread(operator.default_store)
-    taken = {each["metadata"]["name"] for each in backups if each.get("status", {}).get("backup")}
-    for store in sorted({default, *(each.get("status", {}).get("store", "") for each in backups)} - {""}):
+    taken = {backup["metadata"]["name"] for backup in backups if backup.get("status", {}).get("backup")}
+    for store in sorted({default, *(backup.get("status", {}).get("store", "") for backup in backups)} - {""}):
         with suppress(CpkitError), operator.metrics.reconcile("stores"):
             stored = (await operator.commands.run("backup", "list", "--store", store))["backups"]
             operator.metrics.publish_backups(store, stored)
@@ -378,7 +380,7 @@ async def sync_backups(operator: Operator, *_: Object) -> None:
 
 
 def _sync_store(objects: Objects, stored: Sequence[Object], store: str, taken: set[str]) -> None:
-    """Create, correct and delete Backups; only those that were taken before the store was read can be gone from it."""
+    """Create, update and delete Backups. Only those in `taken`, which predate the listing, can be missing from it."""
     changes = compare_backups(objects.items(BACKUPS), stored, store)
     for manifest in changes.create:
         name = manifest["name"].lower()
@@ -386,6 +388,6 @@ def _sync_store(objects: Objects, stored: Sequence[Object], store: str, taken: s
         objects.patch_status(BACKUPS, name, backup_status(manifest, store))
     for name, manifest in changes.update.items():
         objects.patch_status(BACKUPS, name, backup_status(manifest, store))
-    for name in taken.intersection(changes.delete):  # a damaged backup is in no list either, and its data must stay
+    for name in taken.intersection(changes.delete):  # a damaged backup is not listed either, so keep the data
         objects.patch(BACKUPS, name, {"spec": {"deletionPolicy": "Retain"}})
         objects.delete(BACKUPS, name)

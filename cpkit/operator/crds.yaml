@@ -1,5 +1,5 @@
-# What the operator is asked for, and what it says. A later version of cpkit may add optional fields to v1alpha1; a field
-# that changes its meaning gets a new version.
+# The operator's custom resources. Later cpkit releases may add optional fields to v1alpha1. Changing the meaning of a
+# field requires a new API version.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: controlplanes.cpkit.dev}
@@ -22,11 +22,11 @@ spec:
       schema:
         openAPIV3Schema:
           type: object
-          description: The cluster's own control plane.
+          description: The control plane of the cluster in which the operator runs.
           required: [spec]
           x-kubernetes-validations:
             - rule: self.metadata.name == 'cluster'
-              message: a cluster has one ControlPlane, and its name is cluster
+              message: a cluster has only one ControlPlane, which must be named cluster
           properties:
             spec:
               type: object
@@ -35,25 +35,26 @@ spec:
                   type: string
                   maxLength: 20
                   x-kubernetes-validations:
-                    - {rule: "self.matches('^[0-9]+[.][0-9]+[.][0-9]+$')", message: 'a version has three parts, as 1.37.2'}
-                  description: The version that all nodes are to run, as 1.37.2; a newer one begins a rolling upgrade.
+                    - {rule: "self.matches('^[0-9]+[.][0-9]+[.][0-9]+$')", message: 'must be a full version such as 1.37.2'}
+                  description: Kubernetes version for all nodes, such as 1.37.2. A newer version starts a rolling upgrade.
                 maxUnavailable:
                   type: integer
                   minimum: 1
                   default: 1
-                  description: How many workers are upgraded at once.
+                  description: Number of workers to upgrade at a time.
                 renewBeforeDays:
                   type: integer
                   minimum: 7
                   maximum: 90
                   default: 90
                   description: >-
-                    How many days before it expires a certificate is renewed; one of a short life, when a third of it is left.
+                    Renew certificates this many days before they expire. Short-lived certificates are renewed when a third of
+                    their lifetime remains.
                 maintenanceWindows:
                   type: array
                   default: []
                   maxItems: 50
-                  description: When changes may begin; at any time if there is none.
+                  description: Periods in which changes may start. If empty, changes may start at any time.
                   items:
                     type: object
                     required: [start, hours]
@@ -62,20 +63,20 @@ spec:
                         type: string
                         maxLength: 100
                         x-kubernetes-validations:
-                          - {rule: "self.matches('^([^ ]+ +){4}[^ ]+$')", message: 'a cron expression has five fields, as 0 2 * * 6'}
-                        description: When a window opens, as a cron expression.
-                      hours: {type: integer, minimum: 1, maximum: 168, description: How long it stays open.}
-                      timeZone: {type: string, default: UTC, description: The time zone of the expression.}
-                paused: {type: boolean, default: false, description: Change nothing; only report.}
+                          - {rule: "self.matches('^([^ ]+ +){4}[^ ]+$')", message: 'must be a five-field cron expression such as 0 2 * * 6'}
+                        description: Cron expression for the start of the window.
+                      hours: {type: integer, minimum: 1, maximum: 168, description: Length of the window in hours.}
+                      timeZone: {type: string, default: UTC, description: Time zone of the cron expression.}
+                paused: {type: boolean, default: false, description: Report status but make no changes.}
             status:
               type: object
               properties:
                 observedGeneration: {type: integer, format: int64}
-                lastReadTime: {type: string, format: date-time, description: When all nodes were last read.}
-                kubernetesVersion: {type: string, description: What the API servers run.}
-                appliedVersion: {type: string, description: The last version of the spec that all nodes have reached.}
-                members: {type: string, description: Healthy voters of etcd out of all.}
-                mayFail: {type: integer, description: How many more of them may fail.}
+                lastReadTime: {type: string, format: date-time, description: When the operator last read the nodes.}
+                kubernetesVersion: {type: string, description: Versions that the API servers are running.}
+                appliedVersion: {type: string, description: Last spec.kubernetesVersion that all nodes reached.}
+                members: {type: string, description: Healthy and total etcd voting members.}
+                mayFail: {type: integer, description: Number of additional etcd members that can fail without losing quorum.}
                 message: {type: string}
                 conditions:
                   type: array
@@ -113,11 +114,11 @@ spec:
       schema:
         openAPIV3Schema:
           type: object
-          description: Takes a backup of etcd and the cluster's keys again and again.
+          description: Backs up etcd and the cluster's keys on a schedule.
           required: [spec]
           x-kubernetes-validations:
             - rule: size(self.metadata.name) <= 40
-              message: the name has more than 40 characters, and each backup's is longer
+              message: the name must have at most 40 characters, because backup names add a suffix to it
           properties:
             spec:
               type: object
@@ -127,42 +128,42 @@ spec:
                   type: string
                   maxLength: 100
                   x-kubernetes-validations:
-                    - {rule: "self.matches('^([^ ]+ +){4}[^ ]+$')", message: 'a cron expression has five fields, as 30 2 * * *'}
-                  description: When, as a cron expression. Of several missed runs, the last is caught up.
-                timeZone: {type: string, default: UTC, description: The time zone of the expression.}
+                    - {rule: "self.matches('^([^ ]+ +){4}[^ ]+$')", message: 'must be a five-field cron expression such as 30 2 * * *'}
+                  description: Cron expression for the backups. If several runs were missed, only the latest is made up.
+                timeZone: {type: string, default: UTC, description: Time zone of the cron expression.}
                 suspend: {type: boolean, default: false}
                 store:
                   type: string
                   maxLength: 500
-                  description: Where backups go, as s3://… or sftp://…; the inventory's backup_store if left out.
+                  description: Backup location, as an s3:// or sftp:// URL. Defaults to backup_store in the inventory.
                   x-kubernetes-validations:
                     - rule: self.startsWith('s3://') || self.startsWith('sftp://')
-                      message: a store is an s3:// or sftp:// URL, as a directory would go with the operator's Pod
+                      message: must be an s3:// or sftp:// URL, because a local directory would be lost with the operator's Pod
                     - rule: "!self.matches('^[a-z0-9]+://[^/]*:[^/]*@')"
-                      message: a store's URL must hold no password; credentials are in the Secret cpkit-store
+                      message: must not contain a password; put credentials in the Secret cpkit-store
                 recipients:
                   type: array
                   maxItems: 20
-                  description: Public keys that backups are encrypted to; the inventory's backup_recipients if left out.
+                  description: Public keys to encrypt backups to. Defaults to backup_recipients in the inventory.
                   items:
                     type: string
                     maxLength: 1000
                     x-kubernetes-validations:
                       - rule: self.matches('^(age1|ssh-ed25519 |ssh-rsa )')
-                        message: a recipient is a public key that begins with age1, ssh-ed25519 or ssh-rsa
+                        message: must be a public key that starts with age1, ssh-ed25519 or ssh-rsa
                 deletionPolicy:
                   type: string
                   enum: [Retain, Delete]
                   default: Retain
-                  description: What happens to the data in the store when the Backup is deleted.
+                  description: Whether the stored data is kept or deleted when the Backup object is deleted.
                 keep:
                   type: object
-                  description: The cluster's backups that stay in the store when a new one is there; all if nothing is set.
+                  description: Retention rules, applied to this cluster's backups after each new one. If unset, all are kept.
                   properties:
-                    last: {type: integer, minimum: 0, description: The newest.}
-                    daily: {type: integer, minimum: 0, description: The newest of each of so many days.}
-                    weekly: {type: integer, minimum: 0, description: The newest of each of so many weeks.}
-                    monthly: {type: integer, minimum: 0, description: The newest of each of so many months.}
+                    last: {type: integer, minimum: 0, description: Number of most recent backups to keep.}
+                    daily: {type: integer, minimum: 0, description: Number of days for which to keep the newest backup.}
+                    weekly: {type: integer, minimum: 0, description: Number of weeks for which to keep the newest backup.}
+                    monthly: {type: integer, minimum: 0, description: Number of months for which to keep the newest backup.}
             status:
               type: object
               properties:
@@ -194,7 +195,7 @@ spec:
       schema:
         openAPIV3Schema:
           type: object
-          description: A backup in a store. Creating one takes a backup now.
+          description: A backup in a backup location. Creating this object takes a backup immediately.
           properties:
             spec:
               type: object
@@ -203,44 +204,44 @@ spec:
                 - rule: >-
                     has(self.store) == has(oldSelf.store) && (!has(self.store) || self.store == oldSelf.store)
                     && has(self.backup) == has(oldSelf.backup) && (!has(self.backup) || self.backup == oldSelf.backup)
-                  message: the store and the backup cannot be changed
+                  message: spec.store and spec.backup cannot be changed
               properties:
-                backup: {type: string, maxLength: 200, description: An existing backup that this describes.}
+                backup: {type: string, maxLength: 200, description: Name of an existing backup that this object refers to.}
                 store:
                   type: string
                   maxLength: 500
-                  description: Where backups go, as s3://… or sftp://…; the inventory's backup_store if left out.
+                  description: Backup location, as an s3:// or sftp:// URL. Defaults to backup_store in the inventory.
                   x-kubernetes-validations:
                     - rule: self.startsWith('s3://') || self.startsWith('sftp://')
-                      message: a store is an s3:// or sftp:// URL, as a directory would go with the operator's Pod
+                      message: must be an s3:// or sftp:// URL, because a local directory would be lost with the operator's Pod
                     - rule: "!self.matches('^[a-z0-9]+://[^/]*:[^/]*@')"
-                      message: a store's URL must hold no password; credentials are in the Secret cpkit-store
+                      message: must not contain a password; put credentials in the Secret cpkit-store
                 recipients:
                   type: array
                   maxItems: 20
-                  description: Public keys that backups are encrypted to; the inventory's backup_recipients if left out.
+                  description: Public keys to encrypt backups to. Defaults to backup_recipients in the inventory.
                   items:
                     type: string
                     maxLength: 1000
                     x-kubernetes-validations:
                       - rule: self.matches('^(age1|ssh-ed25519 |ssh-rsa )')
-                        message: a recipient is a public key that begins with age1, ssh-ed25519 or ssh-rsa
+                        message: must be a public key that starts with age1, ssh-ed25519 or ssh-rsa
                 deletionPolicy:
                   type: string
                   enum: [Retain, Delete]
                   default: Retain
-                  description: What happens to the data in the store when the Backup is deleted.
+                  description: Whether the stored data is kept or deleted when the Backup object is deleted.
             status:
               type: object
               properties:
                 phase: {type: string, enum: [Running, Retrying, Completed, Failed]}
                 message: {type: string}
-                backup: {type: string, description: Its name in the store.}
+                backup: {type: string, description: Name of the backup in its location.}
                 store: {type: string}
                 created: {type: string, format: date-time}
-                revision: {type: integer, format: int64, description: The revision of etcd that it has.}
-                size: {type: integer, format: int64, description: In bytes.}
-                duration: {type: string, description: 'How long it took, if the operator has taken it.'}
-                verified: {type: string, format: date-time, description: When it was last read back and checked.}
-                drilled: {type: string, format: date-time, description: When it was last restored by a drill.}
-                restore: {type: string, description: The command that restores it.}
+                revision: {type: integer, format: int64, description: etcd revision of the snapshot.}
+                size: {type: integer, format: int64, description: Size in bytes.}
+                duration: {type: string, description: 'Duration of the backup, if the operator took it.'}
+                verified: {type: string, format: date-time, description: When the backup was last read back and verified.}
+                drilled: {type: string, format: date-time, description: When a drill last restored the backup.}
+                restore: {type: string, description: Command that restores the backup.}

@@ -12,7 +12,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: cpkit-operator, namespace: cpkit}
 rules:
-  # Every controller reads its specs, and writes their status.
+  # The controllers read these objects and write their status.
   - apiGroups: [cpkit.dev]
     resources: [controlplanes, backupschedules, backups]
     verbs: [get, list, watch]
@@ -29,7 +29,7 @@ metadata: {name: cpkit-backups, namespace: cpkit}
 rules:
   - apiGroups: [cpkit.dev]
     resources: [backups]
-    verbs: [create, delete, patch] # a finalizer marks those whose data is to be deleted
+    verbs: [create, delete, patch] # patch sets the finalizer on Backups whose data must be deleted
   - apiGroups: [""]
     resources: [namespaces]
     resourceNames: [cpkit]
@@ -42,7 +42,7 @@ rules:
   - apiGroups: [cpkit.dev]
     resources: [controlplanes]
     verbs: [create]
-  # The key in it gives root on every node. An upgrade writes the new versions into it.
+  # The SSH key in this Secret grants root on every node. An upgrade writes the new versions to the Secret.
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [cpkit-inventory]
@@ -113,7 +113,7 @@ spec:
     spec:
       serviceAccountName: cpkit-operator
       priorityClassName: system-cluster-critical
-      shareProcessNamespace: true # Ansible leaves connections open, whose processes somebody has to reap
+      shareProcessNamespace: true # lets the pause container reap the SSH processes that Ansible leaves
       terminationGracePeriodSeconds: 60
       nodeSelector: {node-role.kubernetes.io/control-plane: ""}
       tolerations:
@@ -137,7 +137,7 @@ spec:
           image: IMAGE
           ports: [{name: metrics, containerPort: 8080}]
           env:
-            # All replicas are one user of the cluster's lock, so that one resumes what another has begun.
+            # All replicas share one identity for the cluster lock, so that one can resume another's run.
             - {name: CPKIT_LOCK_OWNER, value: the operator}
             - {name: XDG_CACHE_HOME, value: /var/cache/cpkit}
             - {name: XDG_STATE_HOME, value: /var/cache/cpkit/state}
@@ -166,5 +166,5 @@ spec:
         - {name: memory, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
         - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
         - {name: cache, emptyDir: {sizeLimit: 10Gi}}
-        # Credentials of the backup store, readable by the group: id_ed25519 and known_hosts for SFTP, aws-credentials for S3.
+        # Group-readable backup credentials: id_ed25519 and known_hosts for SFTP, aws-credentials for S3.
         - {name: store, secret: {secretName: cpkit-store, optional: true, defaultMode: 288}}

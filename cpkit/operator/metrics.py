@@ -1,4 +1,4 @@
-"""What Prometheus and kubelets ask a replica."""
+"""A replica's HTTP endpoints: Prometheus metrics, and liveness and readiness probes."""
 
 import time
 from collections import Counter
@@ -17,30 +17,30 @@ from cpkit.health.checks import Finding
 from cpkit.output.metrics import Sample, format_metrics, health_metrics
 from cpkit.snapshot.model import Snapshot
 
-SILENT_SECONDS = 30.0  # without an answer of the API, after which a replica is not ready
-CLIENT_SECONDS, MOST_CLIENTS = 10.0, 32  # that a client may be silent, and how many there may be
+SILENT_SECONDS = 30.0  # a replica is not ready after this long without a response from the API
+CLIENT_SECONDS, MOST_CLIENTS = 10.0, 32  # idle timeout, and the limit on concurrent connections
 HELP = {
-    "cpkit_operator_leader": "1 for the replica that acts.",
-    "cpkit_operator_reconciles_total": "Reconciliations of a controller, by how they ended.",
-    "cpkit_backup_timestamp_seconds": "When the newest backup in the store was taken.",
-    "cpkit_backup_drill_timestamp_seconds": "When a backup in the store was last restored by a drill.",
-    "cpkit_backups": "Backups in the store.",
+    "cpkit_operator_leader": "1 if this replica is the leader.",
+    "cpkit_operator_reconciles_total": "Reconciliations by controller and outcome.",
+    "cpkit_backup_timestamp_seconds": "Time of the newest backup in the backup location.",
+    "cpkit_backup_drill_timestamp_seconds": "Time of the latest successful drill of a backup in the backup location.",
+    "cpkit_backups": "Number of backups in the backup location.",
 }
 Controller = Literal["health", "changes", "backups", "stores"]
 
 
 def no_reconciles() -> Counter[tuple[str, str]]:
-    """Every count begins at 0: Prometheus sees no increase in one that appears with its first failure."""
+    """Start every counter at 0, because Prometheus sees no increase in a series that first appears at 1."""
     return Counter(dict.fromkeys(product(get_args(Controller), ("done", "failed")), 0))
 
 
 @dataclass
 class Metrics:
-    """Numbers of this replica, and the health that it has read."""
+    """This replica's metrics, and the latest health metrics that it collected."""
 
     cluster: str = ""
     leads: bool = False
-    answered: float = field(default_factory=time.monotonic)  # when the API last answered
+    answered: float = field(default_factory=time.monotonic)  # time of the last API response
     health: str = ""
     reconciles: Counter[tuple[str, str]] = field(default_factory=no_reconciles)
     stores: dict[str, tuple[Sample, ...]] = field(default_factory=dict)
@@ -57,18 +57,18 @@ class Metrics:
 
     def publish_backups(self, store: str, manifests: Sequence[Mapping[str, Any]]) -> None:
         label = {"store": store.partition("?")[0]}
-        drills = [each["proven"]["at"] for each in manifests if each["proven"]]
+        drills = [manifest["proven"]["at"] for manifest in manifests if manifest["proven"]]
         samples: list[Sample] = [("cpkit_backups", label, len(manifests))]
         for name, times in (
-            ("cpkit_backup_timestamp_seconds", [each["created"] for each in manifests]),
+            ("cpkit_backup_timestamp_seconds", [manifest["created"] for manifest in manifests]),
             ("cpkit_backup_drill_timestamp_seconds", drills),
         ):
-            samples += [(name, label, max(datetime.fromisoformat(each).timestamp() for each in times))] if times else []
+            samples += [(name, label, max(datetime.fromisoformat(at).timestamp() for at in times))] if times else []
         self.stores[store] = tuple(samples)
 
     @contextmanager
     def reconcile(self, controller: Controller) -> Iterator[None]:
-        """Count how a reconciliation ends."""
+        """Count a reconciliation by its outcome."""
         outcome = "failed"
         try:
             yield
@@ -78,7 +78,7 @@ class Metrics:
 
     def __str__(self) -> str:
         samples: list[Sample] = [("cpkit_operator_leader", {}, self.leads)]
-        samples += [each for store in self.stores.values() for each in store]
+        samples += [sample for store in self.stores.values() for sample in store]
         samples += [
             ("cpkit_operator_reconciles_total", {"controller": controller, "outcome": outcome}, count)
             for (controller, outcome), count in sorted(self.reconciles.items())
@@ -87,36 +87,36 @@ class Metrics:
 
 
 class Server(ThreadingHTTPServer):
-    """Serves a few clients at a time: a new one takes the place of the one that has been there for longest."""
+    """An HTTP server with a connection limit. At the limit, a new connection replaces the oldest."""
 
-    request_queue_size = 128  # with Python's own 5, many that come at once keep a kubelet's probe out for seconds
+    request_queue_size = 128  # with the default of 5, a burst of connections delays the kubelet's probes by seconds
 
     def __init__(self, port: int, handler: type[BaseHTTPRequestHandler]) -> None:
         super().__init__(("", port), handler)
-        self._clients: dict[Any, None] = {}  # their sockets, in the order in which they came
+        self._clients: dict[Any, None] = {}  # client sockets, oldest first
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Begin to serve a client."""
+        """Close the oldest connections if necessary, then serve the new one."""
         for oldest in [*self._clients][: 1 - MOST_CLIENTS]:
-            with suppress(OSError):  # it has just gone
+            with suppress(OSError):  # already closed
                 oldest.shutdown(SHUT_RDWR)
         self._clients[request] = None
         super().process_request(request, client_address)
 
     def shutdown_request(self, request: Any) -> None:
-        """Part from a client."""
+        """Stop tracking a connection and close it."""
         self._clients.pop(request, None)
         super().shutdown_request(request)
 
 
 def serve(metrics: Metrics, port: int) -> None:
-    """Answer /healthz, /readyz and /metrics until the process ends."""
+    """Serve /healthz, /readyz and /metrics until the process exits."""
     pages: Mapping[str, Callable[[], tuple[HTTPStatus, str]]] = {
         "/healthz": lambda: (HTTPStatus.OK, "ok\n"),
         "/readyz": lambda: (
             (HTTPStatus.OK, "ok\n")
             if metrics.ready
-            else (HTTPStatus.SERVICE_UNAVAILABLE, "the Kubernetes API does not answer\n")
+            else (HTTPStatus.SERVICE_UNAVAILABLE, "the Kubernetes API is unreachable\n")
         ),
         "/metrics": lambda: (HTTPStatus.OK, str(metrics)),
     }
@@ -132,6 +132,6 @@ def serve(metrics: Metrics, port: int) -> None:
             self.wfile.write(text.encode())
 
         def log_message(self, *_: object) -> None:
-            """Probes are no news."""
+            """Do not log requests, which are mostly probes."""
 
     Thread(target=Server(port, Handler).serve_forever, daemon=True).start()

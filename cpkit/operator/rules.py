@@ -1,4 +1,4 @@
-"""What the operator reports, and when it acts; pure."""
+"""Pure functions that decide what the operator reports and when it acts."""
 
 import re
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -22,13 +22,13 @@ from cpkit.snapshot.model import Snapshot
 from cpkit.versions import Version
 
 FIRST_RETRY, LAST_RETRY = timedelta(minutes=1), timedelta(hours=1)
-LONGEST_TRY = timedelta(hours=12)  # after which nobody tries a Backup any more, whatever its status says
+LONGEST_TRY = timedelta(hours=12)  # an older Backup is no longer pending, whatever its status says
 STATUSES: dict[int, Literal["True", "False", "Unknown"]] = {0: "True", 3: "False", 4: "Unknown"}
 
 
 @dataclass(frozen=True)
 class Condition:
-    """A condition as Kubernetes' own objects have them."""
+    """A Kubernetes-style status condition."""
 
     type: str
     status: Literal["True", "False", "Unknown"]
@@ -37,10 +37,10 @@ class Condition:
 
 
 def health_conditions(snapshot: Snapshot, findings: Sequence[Finding]) -> tuple[Condition, ...]:
-    """Whether the cluster is healthy, whether another node may fail, and whether certificates are valid."""
-    certificates = [each for each in findings if each.check.startswith("certs.")]
+    """Return the Healthy, FaultTolerant and CertificatesValid conditions."""
+    certificates = [finding for finding in findings if finding.check.startswith("certs.")]
     first = first_to_expire(credentials(snapshot))
-    valid = f"the first expires in {format_days(first.days_left or 0.0)}" if first else "none was read"
+    valid = f"the next certificate expires in {format_days(first.days_left or 0.0)}" if first else "none could be read"
     return (
         _judged("Healthy", findings, "AllChecksPassed", format_tolerance(snapshot)),
         _fault_tolerant(snapshot),
@@ -50,8 +50,8 @@ def health_conditions(snapshot: Snapshot, findings: Sequence[Finding]) -> tuple[
 
 def _fault_tolerant(snapshot: Snapshot) -> Condition:
     members = membership(snapshot)
-    if all(each.error for each in snapshot.etcd.statuses.values()):
-        return Condition("FaultTolerant", "Unknown", "NoMemberAnswers", "no etcd member answers")
+    if all(status.error for status in snapshot.etcd.statuses.values()):
+        return Condition("FaultTolerant", "Unknown", "NoMemberAnswers", "no etcd member is reachable")
     if members.fault_tolerance:
         return Condition("FaultTolerant", "True", "SpareVoters", members.tolerance)
     text = members.tolerance if members.has_quorum else "etcd has no quorum"
@@ -59,7 +59,7 @@ def _fault_tolerant(snapshot: Snapshot) -> Condition:
 
 
 def _judged(name: str, findings: Sequence[Finding], good: str, text: str) -> Condition:
-    """A condition that is false or unknown because of the most urgent finding."""
+    """Return a condition that is True, or that takes its reason and message from the most urgent finding."""
     status = STATUSES[exit_code(findings)]
     if status == "True":
         return Condition(name, status, good, text)
@@ -71,13 +71,13 @@ def _judged(name: str, findings: Sequence[Finding], good: str, text: str) -> Con
 def with_times(
     conditions: Iterable[Condition], before: Sequence[Mapping[str, Any]], generation: int, now: datetime
 ) -> list[dict[str, Any]]:
-    """Conditions for a status; the time of the last transition stays while the status is the same."""
-    known = {each["type"]: each for each in before}
+    """Add timestamps to conditions. lastTransitionTime changes only when a condition's status does."""
+    known = {condition["type"]: condition for condition in before}
     written = []
-    for each in conditions:
-        earlier = known.get(each.type, {})
-        since = earlier["lastTransitionTime"] if earlier.get("status") == each.status else timestamp(now)
-        written.append(asdict(each) | {"lastTransitionTime": since, "observedGeneration": generation})
+    for condition in conditions:
+        earlier = known.get(condition.type, {})
+        since = earlier["lastTransitionTime"] if earlier.get("status") == condition.status else timestamp(now)
+        written.append(asdict(condition) | {"lastTransitionTime": since, "observedGeneration": generation})
     return written
 
 
@@ -86,51 +86,53 @@ def timestamp(at: datetime) -> str:
 
 
 def in_window(windows: Sequence[Mapping[str, Any]], now: datetime) -> bool:
-    """Whether a maintenance window is open; without any, always."""
-    opened = ((last_time(each["start"], each["timeZone"], now), timedelta(hours=each["hours"])) for each in windows)
+    """Return whether a maintenance window is open. Without any windows, changes are always allowed."""
+    opened = (
+        (last_time(window["start"], window["timeZone"], now), timedelta(hours=window["hours"])) for window in windows
+    )
     return not windows or any(now < start + length for start, length in opened)
 
 
 def last_time(schedule: str, zone: str, now: datetime) -> datetime:
-    """The last time that a cron expression names, now included; UsageError if there is no such schedule or zone."""
+    """Return the latest time up to `now` that matches a cron expression; raise UsageError for invalid input."""
     try:
         after = (now + timedelta(seconds=1)).astimezone(ZoneInfo(zone))
     except (ZoneInfoNotFoundError, ValueError) as error:
-        raise UsageError(f"there is no time zone {zone!r}", hint="Name one as Europe/Paris, or UTC.") from error
+        raise UsageError(f"unknown time zone {zone!r}", hint="Use an IANA name such as Europe/Paris or UTC.") from error
     try:
-        found: datetime = croniter(schedule, after).get_prev(datetime)
+        previous: datetime = croniter(schedule, after).get_prev(datetime)
     except ValueError as error:
-        raise UsageError(f"{schedule!r} is not a cron expression: {error}", hint="As in: 30 2 * * *") from error
-    return found.astimezone(UTC)
+        raise UsageError(f"{schedule!r} is not a cron expression: {error}", hint="Example: 30 2 * * *") from error
+    return previous.astimezone(UTC)
 
 
 def missed_run(spec: Mapping[str, Any], since: datetime, now: datetime) -> datetime | None:
-    """The time of a run that is due; of several that were missed, only the last is caught up."""
+    """Return the time of the run that is due, if any. Of several missed runs, only the latest is made up."""
     last = last_time(spec["schedule"], spec["timeZone"], now)
     return last if last > since and not spec["suspend"] else None
 
 
 @dataclass(frozen=True)
 class Due:
-    """What the cluster needs by itself."""
+    """The state of the cluster that decides which change is due."""
 
-    certificates: int = 0  # to renew, as they expire
-    urgent: bool = False  # whether they cannot wait for a maintenance window
-    alone: bool = False  # whether there is one control-plane node, without which there is no operator either
-    running: frozenset[Version] = frozenset()  # the versions of API servers
-    begun: bool = False  # whether an upgrade was cut off
+    certificates: int = 0  # the number of expiring certificates
+    urgent: bool = False  # they expire too soon to wait for a maintenance window
+    alone: bool = False  # there is one control-plane node, so the operator goes down with it
+    running: frozenset[Version] = frozenset()  # the API servers' versions
+    begun: bool = False  # an upgrade was interrupted
 
 
-RENEW, UPGRADE = "RenewingCertificates", "Upgrading"  # the reasons of changes, in CamelCase as conditions have them
-QUIET = ("Idle", "Done")  # the reasons of a condition that nobody has to look at
+RENEW, UPGRADE = "RenewingCertificates", "Upgrading"  # condition reasons for the two kinds of change
+QUIET = ("Idle", "Done")  # condition reasons that need no attention
 
 
 @dataclass(frozen=True)
 class Retry:
-    """When a change that has failed is tried again; at once, if the spec has changed since."""
+    """When to retry a failed change. A change to the spec retries it immediately."""
 
     failure: Condition
-    failures: int  # in a row
+    failures: int  # consecutive failures
     at: datetime
     generation: int
 
@@ -140,26 +142,26 @@ class Retry:
 
 @dataclass(frozen=True)
 class Change:
-    """A command that brings the control plane nearer to its spec."""
+    """A command that moves the control plane toward its spec."""
 
     reason: str
     message: str
     words: tuple[str, ...]
-    version: str = ""  # that all nodes have once it is done
+    version: str = ""  # the version that all nodes run afterward
 
 
 def upgrading(reason: str, message: str = "", *, now: bool = False) -> Condition:
-    """The condition that says what is being changed, or why nothing is."""
+    """Return the Upgrading condition, which reports the current change or why there is none."""
     return Condition("Upgrading", "True" if now else "False", reason, message)
 
 
 def next_change(
     spec: Mapping[str, Any], applied: str, due: Due, failed: Mapping[str, Condition], now: datetime
 ) -> Change | Condition | None:
-    """What is due now, certificates first; a condition if it has to wait, None if nothing is due.
+    """Return the change that is due, certificates first; a condition if it must wait; or None if nothing is due.
 
-    `applied` is the last version of the spec that all nodes have reached: what somebody has changed by hand since then
-    is left alone. `failed` has the changes that are not tried again yet, by their reason.
+    `applied` is the last spec version that all nodes reached, so a later manual version change is left alone.
+    `failed` holds the changes that are waiting to be retried, keyed by reason.
     """
     version = spec.get("kubernetesVersion", "")
     wanted = [RENEW] if due.certificates else []
@@ -167,7 +169,7 @@ def next_change(
     if not wanted:
         return None
     if spec["paused"]:
-        return upgrading("Paused", "changes wait, as spec.paused is set")
+        return upgrading("Paused", "changes are on hold because spec.paused is set")
     left = [reason for reason in wanted if reason not in failed]
     if not left:
         return failed[wanted[0]]
@@ -177,14 +179,14 @@ def next_change(
         return upgrading("InvalidWindow", f"{error}. {error.hint}")
     if RENEW in left and (window or due.urgent):
         return Change(RENEW, f"renewing {due.certificates} certificates", ("rotate-certs", "--yes"))
-    # The rest of an upgrade that was cut off does not wait for the next window.
+    # An interrupted upgrade resumes without waiting for the next window.
     begun = UPGRADE in left and due.begun and version in map(str, due.running)
     if not (window or begun):
-        return upgrading("OutsideWindow", "changes wait for the next maintenance window")
+        return upgrading("OutsideWindow", "changes are waiting for the next maintenance window")
     if due.running and Version.parse(version) < (newest := max(due.running)):
-        return upgrading("Refused", f"the cluster runs {newest} already, which is newer than spec.kubernetesVersion")
+        return upgrading("Refused", f"the cluster already runs {newest}, which is newer than spec.kubernetesVersion")
     if due.alone and due.running != {Version.parse(version)}:
-        text = f"the only control-plane node cannot upgrade itself: cpkit upgrade rolling --to {version}"
+        text = f"the operator cannot upgrade a single control-plane node; run: cpkit upgrade rolling --to {version}"
         return upgrading("Refused", text)
     words = ("upgrade", "rolling", "--to", version, "--max-unavailable", str(spec["maxUnavailable"]), "--yes")
     return Change(UPGRADE, f"upgrading to {version}", words, version)
@@ -198,10 +200,10 @@ def control_plane_status(
     generation: int,
     now: datetime,
 ) -> dict[str, Any]:
-    """The status that follows from the last reading, and from what is being changed."""
+    """Build the ControlPlane's status from the latest snapshot and the change in progress."""
     members = membership(snapshot)
     healthy, tolerant, certificates = health_conditions(snapshot, findings)
-    news = change.status == "True" or (healthy.status == "True" and change.reason not in QUIET)
+    show_change = change.status == "True" or (healthy.status == "True" and change.reason not in QUIET)
     return {
         **before,
         "observedGeneration": generation,
@@ -209,7 +211,7 @@ def control_plane_status(
         "kubernetesVersion": ", ".join(map(str, sorted({*running_versions(snapshot, "kube-apiserver")}))),
         "members": f"{len(members.healthy)}/{len(members.voters)}",
         "mayFail": members.fault_tolerance,
-        "message": change.message if news else healthy.message,
+        "message": change.message if show_change else healthy.message,
         "conditions": with_times(
             (healthy, tolerant, certificates, change), before.get("conditions", ()), generation, now
         ),
@@ -219,7 +221,7 @@ def control_plane_status(
 def unread_status(
     reason: str, change: Condition, before: Mapping[str, Any], generation: int, now: datetime
 ) -> dict[str, Any]:
-    """The status while the nodes cannot even be asked; the rest of it is as old as its last reading."""
+    """Build the status for when the nodes cannot be read. The other fields keep their last values."""
     names = ("Healthy", "FaultTolerant", "CertificatesValid")
     unknown = [Condition(name, "Unknown", "NodesNotRead", reason) for name in names]
     conditions = with_times((*unknown, change), before.get("conditions", ()), generation, now)
@@ -227,64 +229,67 @@ def unread_status(
 
 
 def count_expiring(snapshot: Snapshot, due: Iterable[DueLeaf], days: float) -> int:
-    """How many of the certificates that are due expire; others differ from an inventory that may be out of date."""
-    held = {each.fingerprint: each for node in snapshot.nodes.values() for each in node.certificates if not each.error}
-    found = (held[each.fingerprint] for each in due if each.fingerprint in held)
-    leaves = (HeldLeaf(each.path, each.fingerprint, each.not_before, each.not_after) for each in found)
+    """Count the due certificates that are expiring. The others only differ from an inventory that may be stale."""
+    installed = {
+        cert.fingerprint: cert for node in snapshot.nodes.values() for cert in node.certificates if not cert.error
+    }
+    certificates = (installed[leaf.fingerprint] for leaf in due if leaf.fingerprint in installed)
+    leaves = (HeldLeaf(cert.path, cert.fingerprint, cert.not_before, cert.not_after) for cert in certificates)
     limit = snapshot.taken + days * DAY
-    return sum(bool(Renewal().reason(each, snapshot.taken)) and each.not_after < limit for each in leaves)
+    return sum(bool(Renewal().reason(leaf, snapshot.taken)) and leaf.not_after < limit for leaf in leaves)
 
 
 def expires_soon(snapshot: Snapshot) -> bool:
-    """Whether a certificate cannot wait for a maintenance window."""
+    """Return whether a certificate expires too soon to wait for a maintenance window."""
     first = first_to_expire(credentials(snapshot))
     return first is not None and (first.days_left or 0.0) <= FAIL_DAYS
 
 
 def retry_delay(failures: int) -> timedelta:
-    """How long to wait after so many failures in a row: twice as long each time."""
+    """Return the delay after a number of consecutive failures. It doubles each time."""
     return min(FIRST_RETRY * 2 ** min(failures - 1, 16), LAST_RETRY)
 
 
 @dataclass(frozen=True)
 class BackupChanges:
-    """What makes the cluster's Backups agree with a store."""
+    """The changes that bring Backup objects in line with a backup location."""
 
     create: tuple[Mapping[str, Any], ...]  # manifests that no Backup describes
-    update: Mapping[str, Mapping[str, Any]]  # Backup -> the manifest that its status is behind of
-    delete: tuple[str, ...]  # Backups whose data is gone
+    update: Mapping[str, Mapping[str, Any]]  # Backup name -> the manifest that is newer than its status
+    delete: tuple[str, ...]  # Backups whose data is missing
 
 
 def compare_backups(
     backups: Sequence[Mapping[str, Any]], manifests: Sequence[Mapping[str, Any]], store: str
 ) -> BackupChanges:
-    """Compare the Backups of one store with its catalogue."""
-    running = any(each.get("status", {}).get("phase") == "Running" for each in backups)  # it may describe the newest
+    """Compare the Backups for one location with the manifests stored there."""
+    # A running Backup may already have written the newest manifest.
+    running = any(backup.get("status", {}).get("phase") == "Running" for backup in backups)
     ours = {
-        each["status"]["backup"]: each
-        for each in backups
-        if each.get("status", {}).get("backup") and each["status"].get("store") == store
+        backup["status"]["backup"]: backup
+        for backup in backups
+        if backup.get("status", {}).get("backup") and backup["status"].get("store") == store
     }
-    stored = {each["name"]: each for each in manifests}
+    stored = {manifest["name"]: manifest for manifest in manifests}
     return BackupChanges(
         create=tuple(manifest for name, manifest in stored.items() if name not in ours and not running),
         update={
-            each["metadata"]["name"]: stored[name]
-            for name, each in ours.items()
-            if name in stored and any(each["status"].get(key) != value for key, value in proofs(stored[name]).items())
+            backup["metadata"]["name"]: stored[name]
+            for name, backup in ours.items()
+            if name in stored and any(backup["status"].get(key) != value for key, value in proofs(stored[name]).items())
         },
-        delete=tuple(each["metadata"]["name"] for name, each in ours.items() if name not in stored),
+        delete=tuple(backup["metadata"]["name"] for name, backup in ours.items() if name not in stored),
     )
 
 
 def proofs(manifest: Mapping[str, Any]) -> dict[str, str]:
-    """When a backup was last read back and last restored by a drill, as far as it was."""
+    """Return when a backup was last verified and last drilled, omitting what never happened."""
     times = {"verified": manifest["verified"], "drilled": manifest["proven"]}
-    return {name: timestamp(datetime.fromisoformat(each["at"])) for name, each in times.items() if each}
+    return {name: timestamp(datetime.fromisoformat(proof["at"])) for name, proof in times.items() if proof}
 
 
 def backup_status(manifest: Mapping[str, Any], store: str) -> dict[str, Any]:
-    """The status of a Backup whose data is in a store."""
+    """Return the status of a completed Backup."""
     return {
         "phase": "Completed",
         "message": "",
@@ -299,17 +304,17 @@ def backup_status(manifest: Mapping[str, Any], store: str) -> dict[str, Any]:
 
 
 def owner_of(backup: Mapping[str, Any]) -> str:
-    """The uid of the schedule that has made a Backup; empty if none has."""
+    """Return the UID of the schedule that created a Backup, or "" if none did."""
     owners = backup["metadata"].get("ownerReferences", ())
-    return next((str(each["uid"]) for each in owners if each["kind"] == "BackupSchedule"), "")
+    return next((str(owner["uid"]) for owner in owners if owner["kind"] == "BackupSchedule"), "")
 
 
 def is_pending(backup: Mapping[str, Any], schedule: str, wanted: Mapping[str, Any], now: datetime) -> bool:
-    """Whether a Backup of this schedule, given by its uid, is still tried as the schedule wants it now."""
+    """Return whether a Backup belongs to this schedule UID, matches its current spec, and is still being attempted."""
     meta, status = backup["metadata"], backup.get("status", {})
-    tried = now - datetime.fromisoformat(meta["creationTimestamp"]) < LONGEST_TRY
+    recent = now - datetime.fromisoformat(meta["creationTimestamp"]) < LONGEST_TRY
     ours = owner_of(backup) == schedule and backup["spec"] == wanted
-    return ours and tried and not status.get("backup") and status.get("phase") != "Failed"
+    return ours and recent and not status.get("backup") and status.get("phase") != "Failed"
 
 
 def deleted_in_cascade(
@@ -318,10 +323,10 @@ def deleted_in_cascade(
     namespace: Mapping[str, Any],
     verbs: Container[str],
 ) -> bool:
-    """Whether a Backup is deleted because its schedule, its namespace or the definition of its kind is.
+    """Return whether a Backup is being deleted along with its schedule, its namespace or its CRD.
 
-    `verbs` are those that the API server has for Backups: none is created while their definition is being deleted.
+    `verbs` are the API server's verbs for Backups. They lack "create" while the CRD is being deleted.
     """
-    alive = {each["metadata"]["uid"] for each in schedules if "deletionTimestamp" not in each["metadata"]}
+    alive = {schedule["metadata"]["uid"] for schedule in schedules if "deletionTimestamp" not in schedule["metadata"]}
     orphaned = owner_of(backup) not in {"", *alive}
     return orphaned or "deletionTimestamp" in namespace["metadata"] or "create" not in verbs

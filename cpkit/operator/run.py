@@ -1,4 +1,4 @@
-"""Run a replica of the operator: one acts, the others wait."""
+"""Run an operator replica. The leader reconciles, and the others stand by."""
 
 import logging
 import os
@@ -31,17 +31,17 @@ from cpkit.operator.metrics import Metrics, serve
 from cpkit.runs.cluster_lock import lock_owner, release_own_locks
 
 log = logging.getLogger(__name__)
-KINDS_INTERVAL = 5.0  # seconds between two looks for the definitions of cpkit's kinds
+KINDS_INTERVAL = 5.0  # seconds between checks for cpkit's CRDs
 
 
 def run_replica(kubeconfig: Path | None, port: int) -> None:
-    """Wait for the Lease, then act until the process is told to end; only a Pod needs no kubeconfig."""
+    """Acquire the Lease, then reconcile until the process is stopped. A kubeconfig is required outside a Pod."""
     kopf.configure(log_format=kopf.LogFormat.JSON)
-    for name in ("leaderelection", "kopf.objects", "paramiko"):  # each renewal, look at an object, and connection
+    for name in ("leaderelection", "kopf.objects", "paramiko"):  # these log every renewal, event and connection
         logging.getLogger(name).setLevel(logging.WARNING)
     memory = Path(tempfile.mkdtemp(prefix="cpkit-operator-", dir="/dev/shm"))
     if kubeconfig:
-        config.load_kube_config(str(kubeconfig), temp_file_path=str(memory))  # where it writes the key
+        config.load_kube_config(str(kubeconfig), temp_file_path=str(memory))  # keeps the client key off the disk
         api = api_of_kubeconfig(kubeconfig.read_text())
     else:
         config.load_incluster_config()
@@ -52,18 +52,18 @@ def run_replica(kubeconfig: Path | None, port: int) -> None:
     try:
         _lead(lease, memory)
         metrics.leads = True
-        log.info("leading, as %s", lock_owner())
+        log.info("became the leader as %s", lock_owner())
         kopf.run(standalone=True, namespaces=[NAMESPACE], memo=kopf.Memo(operator=_prepare(api, memory, metrics)))
         code = 0
         lease.release()
     except Exception:
         log.exception("the operator failed")
     finally:
-        _end(memory, code)  # and with it the thread that would take the Lease again
+        _end(memory, code)  # also ends the election thread, which would reacquire the Lease
 
 
 def _lead(lease: Lease, memory: Path) -> None:
-    """Return once this replica leads; when it has lost the Lease, the process ends, and its commands with it."""
+    """Block until this replica is the leader. If it later loses the Lease, the process and its commands exit."""
     leading = Event()
     election = Config(lease, LEASE_SECONDS, RENEW_SECONDS, RETRY_SECONDS, leading.set, lambda: None)
 
@@ -72,7 +72,7 @@ def _lead(lease: Lease, memory: Path) -> None:
             LeaderElection(election).run()
             log.error("the Lease was lost")
         except Exception:
-            log.exception("the election of a leader failed")
+            log.exception("leader election failed")
         finally:
             _end(memory, 1)
 
@@ -81,27 +81,27 @@ def _lead(lease: Lease, memory: Path) -> None:
 
 
 def _end(memory: Path, code: int) -> None:
-    """End at once, and leave no key behind."""
+    """Delete the keys on tmpfs, and exit immediately."""
     shutil.rmtree(memory, ignore_errors=True)
     os._exit(code)
 
 
 def _prepare(api: Api, memory: Path, metrics: Metrics) -> Operator:
-    """Wait for the definitions of cpkit's kinds, and see to it that there is a ControlPlane."""
+    """Wait for cpkit's CRDs, and make sure that the ControlPlane exists."""
     objects = Objects(api)
-    while not {CONTROL_PLANES, SCHEDULES, BACKUPS} <= {each["name"] for each in objects.kinds()}:
+    while not {CONTROL_PLANES, SCHEDULES, BACKUPS} <= {resource["name"] for resource in objects.kinds()}:
         time.sleep(KINDS_INTERVAL)
     operator = Operator(objects, Commands(InventorySecret(api, memory)), metrics, {})
     operator.create_control_plane()
     operator.status = objects.get(CONTROL_PLANES, CLUSTER).get("status", {})
-    with suppress(CpkitError):  # it is done to be tidy; a change would say what is wrong
+    with suppress(CpkitError):  # only cleanup; the next change reports any real problem
         release_own_locks(operator.load_cluster())
     return operator
 
 
 @kopf.on.startup()
 async def configure(settings: kopf.OperatorSettings, **_: object) -> None:
-    """Work within one namespace, and leave only marks that bear cpkit's name."""
+    """Restrict kopf to one namespace, and put its finalizer and annotations under cpkit's API group."""
     settings.scanning.disabled = True
     settings.posting.enabled = False
     settings.persistence.finalizer = f"{GROUP}/operator"

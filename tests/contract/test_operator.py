@@ -66,14 +66,14 @@ def custom(kind: str, spec: dict[str, Any], name: str = "cluster") -> str:
 @pytest.mark.parametrize(
     ("kind", "spec", "name", "reason"),
     [
-        ("ControlPlane", {}, "other", "a cluster has one ControlPlane"),
-        ("ControlPlane", {"kubernetesVersion": "latest"}, "cluster", "a version has three parts"),
+        ("ControlPlane", {}, "other", "a cluster has only one ControlPlane"),
+        ("ControlPlane", {"kubernetesVersion": "latest"}, "cluster", "must be a full version"),
         ("ControlPlane", {"maintenanceWindows": [{"start": "0 2 * * *"}]}, "cluster", "hours: Required value"),
         ("BackupSchedule", {}, "nightly", "spec.schedule: Required value"),
-        ("BackupSchedule", {"schedule": "daily"}, "nightly", "a cron expression has five fields"),
-        ("BackupSchedule", {"schedule": "0 2 * * *", "store": "/srv"}, "nightly", "would go with the operator's Pod"),
-        ("Backup", {"store": "sftp://me:hunter2@127.0.0.1/srv"}, "now", "must hold no password"),
-        ("Backup", {"recipients": ["me"]}, "now", "a recipient is a public key"),
+        ("BackupSchedule", {"schedule": "daily"}, "nightly", "must be a five-field cron expression"),
+        ("BackupSchedule", {"schedule": "0 2 * * *", "store": "/srv"}, "nightly", "a local directory would be lost"),
+        ("Backup", {"store": "sftp://me:hunter2@127.0.0.1/srv"}, "now", "must not contain a password"),
+        ("Backup", {"recipients": ["me"]}, "now", "must be a public key"),
         ("Backup", {"deletionPolicy": "Ask"}, "now", 'supported values: "Retain", "Delete"'),
     ],
 )
@@ -155,7 +155,7 @@ def test_one_replica_acts_and_another_takes_over(cluster: control_plane.Cluster,
         found = get(cluster, "controlplane", "cluster")
         assert found["spec"]["kubernetesVersion"] == found["status"]["appliedVersion"]
         failed = wait_for(lambda: get(cluster, "backup", "now").get("status", {}).get("message"))
-        assert "no store is given" in failed
+        assert "no backup location is configured" in failed
         newer = '--patch={"spec": {"kubernetesVersion": "1.37.2"}}'
         cluster.kubectl("patch", "controlplane", "cluster", "--namespace=cpkit", "--type=merge", newer)
         wait_for(lambda: {"BackupRetrying", "NodeUnknown"} <= event_reasons(cluster))

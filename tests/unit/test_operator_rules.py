@@ -326,7 +326,7 @@ def test_only_a_backup_that_was_itself_deleted_takes_its_data_along(
     [
         ("Step …\nError: cp1: no disk\n  Free some.\n  Then again.\n", "cp1: no disk", "Free some. Then again."),
         ("Traceback\nKeyError: 'x'\n", "KeyError: 'x'", ""),
-        ("", "it gave no reason", ""),
+        ("", "the command gave no reason", ""),
     ],
 )
 def test_the_error_of_a_command_is_what_it_wrote_last(said: str, message: str, hint: str) -> None:
