@@ -27,6 +27,7 @@ from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from cpkit.errors import CpkitError, Unreachable, UsageError
+from cpkit.layout.network import host_port
 from cpkit.paths import ansible_root
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class Hop:
     control: Path = Path()  # where ssh finds the open connection; cpkit's other processes and Ansible share it
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return host_port(self.host, self.port)
 
     def ssh(self, *more: str) -> tuple[str, ...]:
         """The command line that connects there, with more options; only a command may follow."""

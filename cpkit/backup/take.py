@@ -101,7 +101,7 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
                     signers, own = cluster.spec.backup_signers, public_half(signing_key)
                     if signers and own not in signers:
                         listener.say(ADD_SIGNER.format(own))
-                elif cluster.spec.cluster_layout == "cpkit":
+                elif cluster.layout.managed:
                     listener.say("not signed: the cluster has no key for it yet, which cpkit reconfigure creates")
                 secret: tuple[str, ...] = ()
                 if options.encrypt_with is None and not options.keys_in_clear:
@@ -126,7 +126,7 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
 
 def _read_settings(connection: Connection, facts: Snapshot) -> dict[str, bytes]:
     """The files of a node that a restore needs, by their paths there."""
-    if facts.plan.layout != "cpkit":
+    if not facts.layout.managed:
         return kubeadm.read_settings(connection, timeout=CALL_TIMEOUT)
     certificates = facts.nodes[connection.node.name].certificates
     elsewhere = {each.path.replace(".crt", ".key") for each in certificates if each.key == "absent"}

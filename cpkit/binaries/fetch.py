@@ -120,7 +120,7 @@ class Extras:
     runtime: bool = True
     metrics: bool = False
     images: Sequence[str] = ()
-    flannel: bool = True
+    network: Sequence[str] = (FLANNEL.name,)  # the products of the CNI plugin
 
 
 def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str = "") -> tuple[Target, ...]:
@@ -129,7 +129,7 @@ def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str =
         *(
             target
             for target in cluster_targets(kubernetes, etcd, arch)
-            if extras.flannel or target.product is not FLANNEL
+            if target.product is not FLANNEL or FLANNEL.name in extras.network
         ),
         *(runtime_targets(kubernetes, arch) if extras.runtime else ()),
         *([Target(METRICS_SERVER, version_table().metrics_server, arch or host_arch())] if extras.metrics else ()),

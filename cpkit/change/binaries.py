@@ -63,10 +63,9 @@ def _error_line(text: str) -> str:
 def wanted_binaries(spec: ClusterSpec, target: Target | None = None) -> tuple[Fetchable, ...]:
     """What the nodes need for the inventory's versions, or for those of a target."""
     versions = target or Target(spec.kubernetes, spec.etcd)
-    if spec.cluster_layout != "cpkit":  # cpkit installs neither their runtime nor their add-ons
+    if not spec.layout.managed:  # cpkit installs neither their runtime nor their add-ons
         return Fetchable(KUBERNETES, versions.kubernetes, host_arch()), Fetchable(ETCD, versions.etcd, host_arch())
-    flannel = spec.cluster_pod_network == "flannel"
-    extras = Extras(spec.own_runtime, spec.cluster_metrics_server, spec.containerd_images, flannel)
+    extras = Extras(spec.own_runtime, spec.cluster_metrics_server, spec.containerd_images, spec.network.products)
     return node_targets(versions.kubernetes, versions.etcd, extras)
 
 
@@ -90,7 +89,7 @@ def fetch_binaries(
 
 def fetch_for_upgrade(cluster: Cluster, listener: Listener, target: Target) -> None:
     """Fetch a target's binaries. kubeadm pulls its own images, and nodes with its packages get new packages."""
-    if cluster.spec.cluster_layout == "cpkit":
+    if cluster.layout.managed:
         fetch_binaries(cluster, listener, target)
         return
     packaged = fan_out((*cluster.control_plane, *cluster.workers), _has_kubeadm_package, deadline=2 * QUERY_TIMEOUT)

@@ -44,7 +44,7 @@ def members_over_ssh(cluster: Cluster) -> MemberAccess:
     nodes = {node.name: node for node in cluster.control_plane}
 
     def defragment(name: str, timeout: float, drain: bool) -> None:
-        if cluster.spec.cluster_layout == "cpkit":
+        if cluster.layout.managed:
             defragment_node(nodes[name], timeout, drain=drain)
             return
         with open_member(cluster.members[name], timeout=timeout) as client:  # a static Pod is not stopped for it

@@ -28,7 +28,7 @@ COPY_TIMEOUT = 6 * 3600.0  # seconds, also for what is done with the copy
 
 def stopped_members(snapshot: Snapshot, only: str = "") -> dict[str, Unit]:
     """The members that have data, by node; none while any member serves, or answers."""
-    if snapshot.plan.layout == "kubespray":
+    if snapshot.layout.read_only:
         return {}  # nothing is ever written to its machines, so no copy either
     known = {name: facts for name, facts in snapshot.control_plane.items() if facts.host and "etcd" in facts.host.units}
     answering = any(not status.error for status in snapshot.etcd.statuses.values())
@@ -68,7 +68,7 @@ def open_copy(connection: Connection, cluster: Cluster, member: Unit) -> Iterato
     if free < needed:
         text = f"none of its members serves, and a copy of the data needs {needed >> 20} MiB: {free >> 20} are free"
         raise Refused(text, node=connection.node.name, hint=f"Make room on the disk of {Path(COPY).parent}.")
-    if cluster.spec.cluster_layout == "cpkit":
+    if cluster.layout.managed:
         program = OWN_PROGRAM
         rest = ["sh -c '! systemctl is-active --quiet etcd'", "systemctl stop etcd"]  # it may serve by now
         resume = ["-systemctl start --no-block etcd"] if member.state == "activating" else []

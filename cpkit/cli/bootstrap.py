@@ -54,7 +54,7 @@ def preflight(
     """
     from cpkit.health.preflight_report import run_preflight
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="cpkit health")
+    cluster = load_cluster(inventory, ask_become_pass, "bootstrap")
     with run_view() as view:
         report = run_preflight(cluster, ignore=split_names(ignore), progress=view.status)
     _print_preflight(report, output)
@@ -108,7 +108,7 @@ def bootstrap(
     from cpkit.operations.bootstrap import BootstrapOptions, bootstrap
     from cpkit.output.bootstrap import bootstrap_summary
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="cpkit health")
+    cluster = load_cluster(inventory, ask_become_pass, "bootstrap")
     options = BootstrapOptions(split_names(ignore), dry_run, diff, kubeconfig, merge, kubelets)
     with run_view(output) as view:
         result = bootstrap(cluster, options, view, confirm=confirm_with(view, yes=yes))
@@ -150,7 +150,7 @@ def reset(
     from cpkit.operations.reset import ResetOptions, reset
     from cpkit.output.bootstrap import reset_summary
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm reset, on each node", kubespray="reset.yml")
+    cluster = load_cluster(inventory, ask_become_pass, "reset")
     wanted = not no_backup and not dry_run and bool(cluster.spec.backup_store)
     key = encryption_wanted(cluster.spec.backup_recipients) if wanted else None
     options = ResetOptions(no_backup, split_names(lost), key, dry_run)

@@ -27,6 +27,7 @@ from cpkit.errors import Exit, UsageError, require_known
 if TYPE_CHECKING:
     from cpkit.change.leaves import RotateCertsOptions
     from cpkit.inventory.cluster import Cluster
+    from cpkit.layout.model import Operation
     from cpkit.operations.rotate_ca import RotateCaOptions
     from cpkit.pki.ca_rotation import Name
 
@@ -175,24 +176,19 @@ def rotate_certs(
     To resume an interrupted run, run the same command again.
     """
     from cpkit.change.leaves import RotateCertsOptions
-    from cpkit.health.remedies import REMEDIES
     from cpkit.operations.rotate_ca import RotateCaOptions
-    from cpkit.operations.rotate_certs import REQUESTS
-    from cpkit.pki.kubeadm import KUBEADM_LEAVES
-    from cpkit.pki.leaves import LEAF_NAMES, Renewal
+    from cpkit.pki.leaves import Renewal
 
     names, cas = split_names(only), _selected_cas(split_names(ca), service_account=service_account)
     selected = bool(everything or only or days is not None)
     _refuse_contradictions(cas, pause, csr_dir, selected=selected, recover=recover_expired)
-    elsewhere = REQUESTS["kubeadm"] if csr_dir else REMEDIES["kubeadm"].replace_ca() if cas else ""
-    script = "" if elsewhere else "k8s-certs-renew.sh, on one control-plane node after the other"
-    cluster = load_cluster(inventory, ask_become_pass, instead=elsewhere, kubespray=script)
+    operation: Operation = "external-ca" if csr_dir else "rotate-ca" if cas else "rotate-certs"
+    cluster = load_cluster(inventory, ask_become_pass, operation)
     if cas:
         options = RotateCaOptions(cas, pause, dry_run, allow_degraded, kubeconfig, merge)
         _rotate_ca(inventory, cluster, options, output, yes=yes)
         return
-    known = {"cpkit": LEAF_NAMES, "kubeadm": KUBEADM_LEAVES}
-    require_known(names, known[cluster.spec.cluster_layout], "a certificate")
+    require_known(names, cluster.layout.leaves, "a certificate")
     renewal = Renewal(everything, names, days)
     leaf_options = RotateCertsOptions(renewal, dry_run, allow_degraded, kubeconfig, merge)
     if csr_dir:

@@ -7,7 +7,6 @@ import typer
 
 from cpkit.cli.backup_options import RecipientOption, StoreOption
 from cpkit.cli.options import (
-    MANUAL,
     AskBecomePassOption,
     DryRunOption,
     InventoryOption,
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     from cpkit.operations.rotate_encryption_key import EncryptionStatus
 
 
-OTHER_KEY = f"{MANUAL}/encrypt-data/#rotating-a-decryption-key"  # where kubeadm runs the API servers
 encryption_app = new_app("Inspect or rotate the key that encrypts Secrets in etcd.")
 
 
@@ -52,7 +50,7 @@ def status_(
     from cpkit.operations.rotate_encryption_key import encryption_status
     from cpkit.output.encryption import encryption_json, encryption_text
 
-    found = encryption_status(load_cluster(inventory, ask_become_pass, instead=OTHER_KEY))
+    found = encryption_status(load_cluster(inventory, ask_become_pass, "rotate-encryption-key"))
     code, problems = _judge_encryption(found)
     if output == "json":
         echo(json.dumps({**encryption_json(found), "problems": problems}, indent=2))
@@ -93,7 +91,7 @@ def rotate(
     from cpkit.output.encryption import key_rotation_summary
     from cpkit.output.results import DRY_RUN
 
-    cluster = load_cluster(inventory, ask_become_pass, instead=OTHER_KEY)
+    cluster = load_cluster(inventory, ask_become_pass, "rotate-encryption-key")
     wanted = not no_backup and not dry_run and bool(store or cluster.spec.backup_store)
     key = encryption_wanted(cluster.spec.backup_recipients, recipient) if wanted else None
     location = store_location_of(store, cluster.spec) if wanted else ""

@@ -190,7 +190,7 @@ def recover(
     from cpkit.operations.restore.recover_quorum import RecoverOptions, recover_quorum
     from cpkit.output.backup import restore_summary
 
-    cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml")
+    cluster = load_cluster(inventory, ask_become_pass, "restore")
     require_one_etcd(cluster)
     decrypt_with, encrypt_with = _keys(identity, passphrase_file, cluster.spec.backup_recipients)
     options = RecoverOptions(

@@ -174,12 +174,7 @@ def _change_nodes(
     yes: bool,
 ) -> None:
 
-    cluster = load_cluster(
-        inventory,
-        ask,
-        instead="kubeadm join on a new node, or kubeadm reset on one that leaves",
-        kubespray="scale.yml for a new worker, cluster.yml for the control plane, or remove-node.yml",
-    )
+    cluster = load_cluster(inventory, ask, "change-nodes")
     with run_view(output) as view:
         done = operation(cluster, options, view, confirm=confirm_with(view, yes=yes))
     lines = [done.plan, "\nDry run: nothing was changed."] if options.dry_run else [done.plan]

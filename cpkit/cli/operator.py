@@ -68,7 +68,7 @@ def install(
 
     if manifests and not image:
         raise UsageError("which image is to run?", hint="Build it from cpkit's Containerfile, and name it with --image")
-    cluster = load_cluster(inventory, ask_become_pass, instead="run cpkit by cron, as docs/backup.md shows")
+    cluster = load_cluster(inventory, ask_become_pass, "operator")
     options = OperatorOptions(image, manifests)
     with run_view(output) as view:
         changed = install_operator(cluster, options, view, confirm=confirm_with(view, yes=yes))
@@ -95,7 +95,7 @@ def uninstall(
     """
     from cpkit.operations.operator import uninstall_operator
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="run cpkit by cron, as docs/backup.md shows")
+    cluster = load_cluster(inventory, ask_become_pass, "operator")
     with run_view(output) as view:
         uninstall_operator(cluster, view, confirm=confirm_by_name(view, cluster.name, confirm))
     print_result(output, f"\nThe operator was removed from {cluster.name}.", cluster=cluster.name)

@@ -14,6 +14,7 @@ from cpkit.errors import Interrupted, Refused, UsageError, visible
 
 if TYPE_CHECKING:
     from cpkit.inventory.cluster import Cluster
+    from cpkit.layout.model import Operation
     from cpkit.output.progress import JsonView, TextView
     from cpkit.runs.run import Confirm
 
@@ -124,23 +125,17 @@ def name_left_out(cluster: "Cluster") -> None:
         )
 
 
-MANUAL = "https://kubernetes.io/docs/tasks/administer-cluster"
-
-
-def load_cluster(inventory: str, ask: bool, *, instead: str = "", kubespray: str = "") -> "Cluster":
-    """Load an inventory; prompt for the sudo password if asked to.
-
-    `instead` is what to do where kubeadm runs the control plane; without it, the command works there as well.
-    `kubespray` is the playbook or script of that tool which does the same, as cpkit changes none of its clusters.
-    """
+def load_cluster(inventory: str, ask: bool, operation: "Operation | None" = None) -> "Cluster":
+    """Load an inventory, refuse an operation that its layout does not support, and prompt for the sudo password."""
     from cpkit.inventory.load import load_inventory
 
     cluster = load_inventory(inventory)
-    tool, why = cluster.spec.cluster_layout, "this works only where cpkit does"
-    if tool == "kubespray" and kubespray:
-        instead, why = f"kubespray's {kubespray}", "its next run would undo what cpkit changes"
-    if tool != "cpkit" and instead:
-        raise Refused(f"{tool} runs the control plane of {cluster.name}, and {why}", hint=f"Instead: {instead}")
+    layout = cluster.layout
+    if operation and not layout.supports(operation):
+        raise Refused(
+            f"{layout.name} runs the control plane of {cluster.name}, and {layout.why_unsupported}",
+            hint=f"Instead: {layout.unsupported[operation]}",
+        )
     name_left_out(cluster)
     return cluster.with_sudo_password(sudo_password(ask))
 

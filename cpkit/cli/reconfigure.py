@@ -6,7 +6,6 @@ from typing import Annotated
 import typer
 
 from cpkit.cli.options import (
-    MANUAL,
     AllowDegradedOption,
     AskBecomePassOption,
     DryRunOption,
@@ -54,7 +53,7 @@ def plan(
     from cpkit.output.reconfigure import drift_json, drift_page
     from cpkit.output.terminal import Terminal
 
-    cluster = load_cluster(inventory, ask_become_pass, instead="kubeadm upgrade diff, on a control-plane node")
+    cluster = load_cluster(inventory, ask_become_pass, "plan")
     with run_view() as view:
         found = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
     if output == "json":
@@ -103,9 +102,7 @@ def reconfigure(
     from cpkit.operations.reconfigure import ReconfigureOptions, reconfigure
     from cpkit.output.reconfigure import reconfigure_summary
 
-    cluster = load_cluster(
-        inventory, ask_become_pass, instead=f"{MANUAL}/kubeadm/kubeadm-reconfigure/", kubespray="upgrade-cluster.yml"
-    )
+    cluster = load_cluster(inventory, ask_become_pass, "reconfigure")
     options = ReconfigureOptions(split_names(only), dry_run, allow_degraded, remove_timers)
     with run_view(output) as view:
         done = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))

@@ -106,7 +106,7 @@ def etcd(
     from cpkit.operations.restore.restore import abort_restore, restore_etcd
     from cpkit.output.backup import restore_summary
 
-    cluster = load_cluster(inventory, ask_become_pass, kubespray="recover-control-plane.yml, as docs/backup.md shows")
+    cluster = load_cluster(inventory, ask_become_pass, "restore")
     require_one_etcd(cluster)
     view = run_view(output)
     asking = confirm_by_name(view, cluster.name, confirm)

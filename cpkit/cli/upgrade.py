@@ -29,20 +29,13 @@ if TYPE_CHECKING:
     from cpkit.operations.upgrade.plan import UpgradeOptions
 
 
-KUBESPRAY_UPGRADES = "upgrade-cluster.yml"
-KUBEADM_GOES_BACK = "restore a backup by hand, as docs/backup.md shows"
-
-
 def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat, *, ask: bool, yes: bool) -> None:
     """Carry out what the options say, and print how it ended."""
     from cpkit.cli.backup_options import encryption_wanted
     from cpkit.operations.upgrade.upgrade import upgrade
     from cpkit.output.upgrade import upgrade_summary
 
-    if options.aim == "upgrade":
-        cluster = load_cluster(inventory, ask, kubespray=KUBESPRAY_UPGRADES)
-    else:
-        cluster = load_cluster(inventory, ask, instead=KUBEADM_GOES_BACK)
+    cluster = load_cluster(inventory, ask, "upgrade" if options.aim == "upgrade" else "rollback")
     if cluster.spec.backup_store and not options.no_backup and not options.dry_run:
         options = replace(options, encrypt_with=encryption_wanted(cluster.spec.backup_recipients))
     with run_view(output) as view:
@@ -131,7 +124,7 @@ def plan(
     from cpkit.output.upgrade import upgrade_json, upgrade_page
 
     options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
-    cluster = load_cluster(inventory, ask_become_pass, kubespray=KUBESPRAY_UPGRADES)
+    cluster = load_cluster(inventory, ask_become_pass, "upgrade")
     _, found = read_and_plan(cluster, options)
     found = found if to else with_newer_patch(cluster, found)
     if output == "json":

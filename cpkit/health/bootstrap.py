@@ -65,7 +65,7 @@ def _refuse_missing_members(snapshot: Snapshot) -> None:
 def _missing_on_node(snapshot: Snapshot, name: str) -> tuple[str, ...]:
     node = snapshot.nodes[name]
     units = node.host.units if node.host else {}
-    kubelet = kubelet_units(snapshot.plan) if name in snapshot.kubelets else ()
+    kubelet = kubelet_units(snapshot) if name in snapshot.kubelets else ()
     return tuple(unit for unit in (*UNITS[node.role], *kubelet) if unit not in units or not units[unit].running)
 
 

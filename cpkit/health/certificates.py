@@ -18,11 +18,10 @@ from cpkit.health.checks import (
     unknown,
     warn,
 )
-from cpkit.health.remedies import remedies
 from cpkit.layout.paths import KUBELET_PKI
 from cpkit.pki.authorities import AUTHORITIES, PKI, ca_file_of
 from cpkit.pki.ca_rotation import CA_NAMES, WORDS, Stage, option_names
-from cpkit.pki.leaves import HEALTHCHECK_CLIENT, LEAF_NAMES, leaf_path
+from cpkit.pki.leaves import HEALTHCHECK_CLIENT, leaf_path
 from cpkit.snapshot.handshakes import Handshake
 from cpkit.snapshot.model import Certificate, NodeFacts, Probe, Snapshot
 from cpkit.text import join, plural
@@ -30,24 +29,6 @@ from cpkit.text import join, plural
 DAY = 86400.0
 WARN_DAYS, FAIL_DAYS = 30, 7
 MEMORY_DAYS = 60  # a certificate in memory needs a restart, so it is reported earlier
-EMBEDDED = ("controller-manager", "scheduler")  # by kubeadm, in their kubeconfigs
-KUBELET_CLIENT = f"{KUBELET_PKI}/kubelet-client-current.pem"
-FILES = {
-    "cpkit": {
-        "control_plane": (*AUTHORITIES, *map(leaf_path, LEAF_NAMES)),
-        "worker": (AUTHORITIES[0], leaf_path("kubelet")),
-    },
-    "kubeadm": {
-        "control_plane": (
-            *AUTHORITIES,
-            *(leaf_path(name) for name in LEAF_NAMES if name not in {*EMBEDDED, HEALTHCHECK_CLIENT, "kubelet"}),
-            *(f"/etc/kubernetes/{name}.conf" for name in EMBEDDED),
-            KUBELET_CLIENT,
-        ),
-        "worker": (AUTHORITIES[0], KUBELET_CLIENT),
-    },
-}
-FILES["kubespray"] = FILES["kubeadm"]
 # Port -> the unit that serves there, and the file it serves.
 SERVERS = {
     "2379": ("etcd", f"{PKI}/etcd/server.crt"),
@@ -83,11 +64,16 @@ def _problems_or(problems: Iterable[Verdict], good: str) -> Iterator[Verdict]:
 
 
 def _files(seen: NodeSeen) -> tuple[str, ...]:
-    """The certificates that cpkit or kubeadm installs on a node."""
-    without = {leaf_path("kubelet")} if seen.host.without_kubelet else set()
+    """Return the paths of the certificates that the layout installs on a node."""
+    layout = seen.snapshot.layout
+    if seen.node.role == "worker":
+        return AUTHORITIES[0], leaf_path(layout.kubelet_leaf)
+    absent = {"super-admin.conf"}  # kubeadm writes it only on the first node, and users may remove it
+    if seen.host.without_kubelet:
+        absent.add("kubelet")
     if seen.snapshot.plan.external_etcd:
-        without |= {leaf_path(name) for name in LEAF_NAMES if name.startswith("etcd/")}
-    return tuple(path for path in FILES[seen.snapshot.plan.layout][seen.node.role] if path not in without)
+        absent |= {name for name in layout.leaves if name.startswith("etcd/")}
+    return (*AUTHORITIES, *(leaf_path(name) for name in layout.leaves if name not in absent))
 
 
 def _readable(seen: NodeSeen) -> list[Certificate]:
@@ -103,7 +89,7 @@ def _count(certificates: list[Certificate], text: str) -> str:
 @node_check("certs.present", scope="kubernetes", gate=("after",))
 def present(seen: NodeSeen) -> Iterator[Verdict]:
     """Every CA, certificate and kubeconfig exists and can be read."""
-    found, remedy = {each.path: each for each in seen.node.certificates}, remedies(seen.snapshot)
+    found, remedy = {each.path: each for each in seen.node.certificates}, seen.snapshot.layout.remedies
     missing = [path for path in _files(seen) if path not in found and path != leaf_path(HEALTHCHECK_CLIENT)]
     problems = (
         [fail(f"missing certificates: {join(map(short_path, missing))}", remedy.issue(missing[0]))] if missing else []
@@ -126,14 +112,14 @@ def valid(seen: NodeSeen) -> Iterator[Verdict]:
             problems.append(fail(text, "Check the clocks on the nodes and on this host."))
         elif each.not_after <= now:
             text = f"{short_path(each.path)} expired {format_days(days_left(each, now))} ago"
-            problems.append(fail(text, remedies(seen.snapshot).recover(each.path)))
+            problems.append(fail(text, seen.snapshot.layout.remedies.recover(each.path)))
     return _problems_or(problems, _count(certificates, "are valid"))
 
 
 @node_check("certs.expiry", scope="kubernetes")
 def expiry(seen: NodeSeen) -> Iterator[Verdict]:
     """No certificate expires within 30 days. The check fails at 7 days."""
-    problems, now, remedy = [], seen.snapshot.taken, remedies(seen.snapshot)
+    problems, now, remedy = [], seen.snapshot.taken, seen.snapshot.layout.remedies
     lasting = sorted((left, each.path) for each in _readable(seen) if (left := days_left(each, now)) > 0)
     for left, path in lasting:
         if left <= WARN_DAYS:
@@ -152,7 +138,7 @@ def chain(seen: NodeSeen) -> Iterator[Verdict]:
         if each.signed_by != (wanted := ca_file_of(each.path)):
             by = short_path(each.signed_by) or "a CA that is not on this node"
             text = f"{short_path(each.path)} is signed by {by}, not by {short_path(wanted)}"
-            problems.append(fail(text, remedies(seen.snapshot).issue(each.path)))
+            problems.append(fail(text, seen.snapshot.layout.remedies.issue(each.path)))
     return _problems_or(problems, _count(certificates, "are signed by their CA"))
 
 
@@ -162,7 +148,10 @@ def keys(seen: NodeSeen) -> Iterator[Verdict]:
     certificates = _readable(seen)
     words = {"mismatch": "does not match", "absent": "is missing", "unreadable": "cannot be read"}
     problems = [
-        fail(f"the private key for {short_path(each.path)} {words[each.key]}", remedies(seen.snapshot).issue(each.path))
+        fail(
+            f"the private key for {short_path(each.path)} {words[each.key]}",
+            seen.snapshot.layout.remedies.issue(each.path),
+        )
         for each in certificates
         if each.key in words and not (each.authority and each.key == "absent")
     ]
@@ -180,11 +169,11 @@ def names(seen: NodeSeen) -> Iterator[Verdict]:
         f"{PKI}/etcd/peer.crt": {address},
         f"{PKI}/kubelet.crt": {address},
     }
-    if plan.layout == "cpkit":
+    if seen.snapshot.layout.managed:
         wanted[f"{PKI}/apiserver.crt"].add("127.0.0.1")  # cpkit asks there
     lacking = {path: sorted(names - set(found[path].sans)) for path, names in wanted.items() if path in found}
     problems = [
-        fail(f"{short_path(path)} has no SAN for {join(names)}", remedies(seen.snapshot).issue(path))
+        fail(f"{short_path(path)} has no SAN for {join(names)}", seen.snapshot.layout.remedies.issue(path))
         for path, names in lacking.items()
         if names
     ]
@@ -195,7 +184,7 @@ def names(seen: NodeSeen) -> Iterator[Verdict]:
 def served(seen: NodeSeen) -> Iterator[Verdict]:
     """Every running service has loaded the certificate on disk."""
     disk = {each.path: each.fingerprint for each in _readable(seen)}
-    remedy, loaded = remedies(seen.snapshot), []
+    remedy, loaded = seen.snapshot.layout.remedies, []
     problems = [
         warn(
             f"{name} still uses the certificate from before the renewal",
@@ -227,7 +216,7 @@ def accepted(seen: NodeSeen) -> Iterator[Verdict]:
     refused = {name: probe.error or f"HTTP {probe.status}" for name, probe in clients.items() if is_refused(probe)}
     good = sum(probe.ok for probe in clients.values())
     problems = [
-        fail(f"client certificate {name} was rejected: {why}", remedies(seen.snapshot).renew(name))
+        fail(f"client certificate {name} was rejected: {why}", seen.snapshot.layout.remedies.renew(name))
         for name, why in refused.items()
     ]
     return _problems_or(problems, f"{good} client certificates are accepted" if good else "")
@@ -246,7 +235,7 @@ def memory(seen: NodeSeen) -> Iterator[Verdict]:
         return
     left = days_left(shown, seen.snapshot.taken)
     text = f"kube-apiserver's loopback certificate expires in {format_days(left)}"
-    hint = f"Only a restart renews it: {remedies(seen.snapshot).restart('kube-apiserver', seen.node.name)}"
+    hint = f"Only a restart renews it: {seen.snapshot.layout.remedies.restart('kube-apiserver', seen.node.name)}"
     yield ok(text) if left > MEMORY_DAYS else fail(text, hint) if left <= FAIL_DAYS else warn(text, hint)
 
 

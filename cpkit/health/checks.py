@@ -1,12 +1,11 @@
 """Judge a snapshot: findings, the registry of checks, and waiting for health."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeVar
 
 from cpkit.errors import CpkitError, Exit, Refused, Unreachable
 from cpkit.etcd.client import MemberStatus
-from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import Host, NodeFacts, Snapshot
 from cpkit.waiting import PAUSE, wait_for
 
@@ -145,10 +144,6 @@ def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRu
     return register
 
 
-# What others have installed, so no change of cpkit's waits for it to be well.
-OF_OTHERS: Mapping[str, frozenset[str]] = {"cpkit": frozenset(), "kubeadm": frozenset({"dns.answers"})}
-
-
 def judge(
     snapshot: Snapshot, names: Iterable[str] | None = None, *, nodes: Container[str] | None = None
 ) -> tuple[Finding, ...]:
@@ -159,7 +154,7 @@ def judge(
     """
     asked = snapshot.names if nodes is None else nodes
     wanted = [CHECKS[name] for name in (CHECKS if names is None else names)]
-    foreign = snapshot.plan.layout != "cpkit"
+    foreign = not snapshot.layout.managed
     return tuple(found for each in wanted if not (each.own and foreign) for found in each.run(snapshot, asked))
 
 
@@ -197,7 +192,7 @@ def unknown(text: str, hint: str, *, node: str = "", about: str = "") -> Verdict
 
 
 def etcd_hint(snapshot: Snapshot) -> str:
-    return f"On the node: {remedies(snapshot).logs('etcd')}"
+    return f"On the node: {snapshot.layout.remedies.logs('etcd')}"
 
 
 def why_silent(snapshot: Snapshot, node: str, otherwise: str = "the member was not queried") -> Verdict:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, most_common, node_check, ok, unknown, warn
-from cpkit.health.remedies import MOVE_DUPLICATE, remedies
+from cpkit.layout.remedies import MOVE_DUPLICATE
 from cpkit.snapshot.model import Host, IssuerAnswer, Lease, Snapshot
 from cpkit.text import join
 
@@ -14,7 +14,7 @@ BUNDLES = ("/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/pki/front-proxy-ca.crt
 @node_check("api.ready", gate=("before", "after"))
 def ready(seen: NodeSeen) -> Iterator[Verdict]:
     """Every API server reports that it is ready."""
-    probe, logs = seen.host.probes.get("readyz"), f"On the node: {remedies(seen.snapshot).logs('kube-apiserver')}"
+    probe, logs = seen.host.probes.get("readyz"), f"On the node: {seen.snapshot.layout.remedies.logs('kube-apiserver')}"
     if probe is None:
         yield unknown(f"API server readiness is unknown: {seen.host.missing.get('probes:readyz', 'not probed')}", logs)
     elif probe.ok:
@@ -27,7 +27,7 @@ def ready(seen: NodeSeen) -> Iterator[Verdict]:
 @check("api.endpoint")
 def endpoint(snapshot: Snapshot) -> Iterator[Verdict]:
     """The API endpoint is ready and verifies against the cluster CA, both from this host and from the nodes."""
-    where = f"{snapshot.plan.endpoint_host}:{snapshot.plan.endpoint_port}"
+    where = snapshot.plan.endpoint
     probe = snapshot.endpoint
     if probe is None:
         yield unknown(f"cannot verify API endpoint {where}: no node returned the cluster CA", NODE_HINT)
@@ -116,7 +116,7 @@ def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
 def flags(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers run with the same flags, apart from each node's own address."""
     yield from _alike(
-        snapshot, lambda host: host.flags, "API server flags", level=warn, hint=remedies(snapshot).same_flags
+        snapshot, lambda host: host.flags, "API server flags", level=warn, hint=snapshot.layout.remedies.same_flags
     )
 
 
@@ -129,7 +129,7 @@ def trust(snapshot: Snapshot) -> Iterator[Verdict]:
 @check("api.encryption")
 def encryption(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers encrypt Secrets with the same configuration."""
-    read, hint = _only(("/etc/kubernetes/encryption.yaml",)), remedies(snapshot).same_encryption
+    read, hint = _only(("/etc/kubernetes/encryption.yaml",)), snapshot.layout.remedies.same_encryption
     yield from _alike(snapshot, read, "encryption configurations", level=fail, hint=hint)
 
 
@@ -188,7 +188,7 @@ def _alike(
         odd = sorted(key for key in most.keys() | values.keys() if most.get(key) != values.get(key))
         if odd:
             text = f"{what} differ between this node and the others: {join(odd)}"
-            yield level(text, hint or remedies(snapshot).same_files, node=name)
+            yield level(text, hint or snapshot.layout.remedies.same_files, node=name)
     if all(values == most for values in known.values()) and len(known) == len(shown):
         yield ok(f"{what} match on {join(known)}")
 
@@ -218,7 +218,7 @@ def elected(snapshot: Snapshot) -> Iterator[Verdict]:
     seen = leases(snapshot)
     for name in ELECTED:
         lease = seen.get(name)
-        hint = f"On every node: {remedies(snapshot).logs(name)}"
+        hint = f"On every node: {snapshot.layout.remedies.logs(name)}"
         if lease is None:
             yield unknown(f"{name}: no API server reported the leader lease", "See the api.ready check first.")
         elif not lease.holder:
@@ -234,7 +234,7 @@ def elected(snapshot: Snapshot) -> Iterator[Verdict]:
 def healthy(seen: NodeSeen) -> Iterator[Verdict]:
     """Every controller manager and scheduler reports that it is healthy, including the standbys."""
     for name in ELECTED:
-        probe, logs = seen.host.probes.get(name), f"On the node: {remedies(seen.snapshot).logs(name)}"
+        probe, logs = seen.host.probes.get(name), f"On the node: {seen.snapshot.layout.remedies.logs(name)}"
         if probe is None:
             yield unknown(f"{name} was not probed", logs, about=name)
         elif probe.ok:
@@ -250,7 +250,7 @@ def manifests(seen: NodeSeen) -> Iterator[Verdict]:
     for path, component in seen.host.duplicate_manifests.items():
         yield warn(f"{path} also defines the {component} Pod", MOVE_DUPLICATE, about=path)
     if not seen.host.duplicate_manifests:
-        static = seen.snapshot.plan.layout != "cpkit"
+        static = seen.snapshot.layout.static_pods
         yield ok("no duplicate static Pod manifests" if static else "the control plane does not use static Pods")
 
 
@@ -261,4 +261,4 @@ def signer(seen: NodeSeen) -> Iterator[Verdict]:
         yield ok("no required signing key is missing")
         return
     text = f"signing key {seen.host.missing_key} is missing: kube-controller-manager will exit if it becomes the leader"
-    yield warn(text, remedies(seen.snapshot).signer)
+    yield warn(text, seen.snapshot.layout.remedies.signer)

@@ -17,7 +17,6 @@ from cpkit.health.checks import (
     why_silent,
 )
 from cpkit.health.quorum import MOVED, State, leader, membership, warn_if_even
-from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import Snapshot
 from cpkit.text import join
 
@@ -55,15 +54,14 @@ def members(snapshot: Snapshot) -> Iterator[Verdict]:
     for row in snapshot.etcd.members:
         if not snapshot.member_node(row):
             text = f"{row.name or 'an unstarted member'} ({row.id}) is an etcd member but is not in the inventory"
-            yield fail(
-                text, f"If it is permanently lost, remove it: {remedies(snapshot).remove(row, leader(snapshot))}"
-            )
+            remove = snapshot.layout.remedies.remove(row.name, row.id, leader(snapshot))
+            yield fail(text, f"If it is permanently lost, remove it: {remove}")
     if len(snapshot.plan.members) > 1 and (warning := warn_if_even(len(membership(snapshot).voters))):
-        yield warn(warning, remedies(snapshot).odd_members)
+        yield warn(warning, snapshot.layout.remedies.odd_members)
 
 
 def _judge_member(snapshot: Snapshot, name: str, row: MemberRow | None) -> Verdict:
-    status, remedy = snapshot.etcd.status(name), remedies(snapshot)
+    status, remedy = snapshot.etcd.status(name), snapshot.layout.remedies
     if status.other_cluster:
         hint = (
             "Check the addresses in the inventory. This member may belong to another cluster; if so, do not stop it.\n"
@@ -96,7 +94,7 @@ def _silent(snapshot: Snapshot, name: str, why: str) -> Verdict:
         for node in snapshot.control_plane.values()
         if node.host and f"{name}:2380" in node.host.peers
     ]
-    host, remedy = snapshot.nodes[name].host, remedies(snapshot)
+    host, remedy = snapshot.nodes[name].host, snapshot.layout.remedies
     hint = f"On {name}: {remedy.logs('etcd')}"
     if host and host.etcd_data is False:
         lost = f"Check that the data disk is mounted. If the data is lost: {remedy.replace(name)}"
@@ -181,7 +179,7 @@ def alarms(member: MemberSeen) -> Iterator[Verdict]:
     hints = {
         "NOSPACE": "etcd is rejecting writes. To recover: cpkit etcd recover-space",
         "CORRUPT": "This member's data differs from the other members. Stop etcd on it, then: "
-        f"{remedies(member.snapshot).replace('NODE', abandon_data=True)}\n"
+        f"{member.snapshot.layout.remedies.replace('NODE', abandon_data=True)}\n"
         "  Then: cpkit etcd alarms --disarm",
     }
     for alarm in member.status.alarms:
@@ -195,7 +193,7 @@ def size(member: MemberSeen) -> Iterator[Verdict]:
     """The database is well below its quota."""
     quota = member.status.quota or member.snapshot.plan.quota
     used, file = member.status.db_in_use / quota, member.status.db_size / quota
-    setting = remedies(member.snapshot).quota
+    setting = member.snapshot.layout.remedies.quota
     text = f"etcd data uses {member.status.db_in_use / MIB:.1f} MiB, {used:.0%} of the {quota / MIB:.0f} MiB quota"
     if file >= FULL > used:  # etcd compares the file's size, free pages included
         yield fail(
@@ -237,7 +235,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
             yield fail(
                 text,
                 "Do not restart this member. Save a snapshot, stop etcd on it, then: "
-                f"{remedies(snapshot).replace(name, abandon_data=True)}",
+                f"{snapshot.layout.remedies.replace(name, abandon_data=True)}",
                 node=name,
             )
     for name in silent:

@@ -4,23 +4,21 @@ from collections.abc import Collection, Iterator
 
 from cpkit.health.checks import Finding, NodeSeen, Verdict, check, fail, judge, node_check, ok, unknown, warn
 from cpkit.health.nodes import judge_units
-from cpkit.health.remedies import remedies
-from cpkit.snapshot.agent import LAYOUTS
-from cpkit.snapshot.model import DesiredState, KubeNode, Snapshot
+from cpkit.snapshot.model import KubeNode, Snapshot
 from cpkit.text import join
 
 NOT_REGISTERED = "node is not registered with the API server"
 
 
-def kubelet_units(plan: DesiredState) -> tuple[str, ...]:
+def kubelet_units(snapshot: Snapshot) -> tuple[str, ...]:
     """The units that run Pods on every node with a kubelet."""
-    return tuple(unit for unit in LAYOUTS[plan.layout].kubelet_units if unit != "flannel" or plan.pod_network == unit)
+    return snapshot.layout.kubelet_units + snapshot.network.units
 
 
 @node_check("kubelet.units", scope="kubelet")
 def units(seen: NodeSeen) -> Iterator[Verdict]:
     """The kubelet, the container runtime, kube-proxy, and the CNI plugin are running."""
-    yield from judge_units(seen, kubelet_units(seen.snapshot.plan))
+    yield from judge_units(seen, kubelet_units(seen.snapshot))
 
 
 @check("kubelet.ready")
@@ -41,8 +39,8 @@ def ready(snapshot: Snapshot) -> Iterator[Verdict]:
 def _ready(snapshot: Snapshot, name: str, node: KubeNode | None) -> Verdict:
     logs = f"On {name}: journalctl -u kubelet"
     if node is None:
-        return fail(NOT_REGISTERED, f"{remedies(snapshot).register} {logs}", node=name)
-    if not node.ready and "cni " in node.reason and snapshot.plan.pod_network == "none":
+        return fail(NOT_REGISTERED, f"{snapshot.layout.remedies.register} {logs}", node=name)
+    if not node.ready and "cni " in node.reason and snapshot.network.installed_later:
         return warn("no CNI plugin is installed yet", "Install one: cluster_pod_network is set to none.", node=name)
     if not node.ready:
         return fail(f"node is NotReady: {node.reason}", f"See: kubectl describe node {name}. {logs}", node=name)
@@ -52,7 +50,9 @@ def _ready(snapshot: Snapshot, name: str, node: KubeNode | None) -> Verdict:
         return warn(f"node reports {join(node.pressure)}", f"See: kubectl describe node {name}", node=name)
     if name in snapshot.plan.control_plane and not node.labelled:
         return warn(
-            "node lacks the control-plane label, which CoreDNS needs to run on it", remedies(snapshot).label, node=name
+            "node lacks the control-plane label, which CoreDNS needs to run on it",
+            snapshot.layout.remedies.label,
+            node=name,
         )
     return ok("node is Ready", node=name)
 
@@ -65,11 +65,13 @@ def misregistered(snapshot: Snapshot, name: str) -> str:
     if name not in nodes:
         return NOT_REGISTERED
     node = nodes[name]
-    if snapshot.plan.pod_network != "flannel":
+    if not snapshot.network.managed:
         return ""
     if node.pod_range != host.pod_range:
         return f"Pod CIDR is {host.pod_range or 'unset'} on the host but {node.pod_range or 'unset'} in the Node object"
-    return "" if node.announced else "flannel has not announced this node, so other nodes cannot reach its Pods"
+    if not node.announced:
+        return f"{snapshot.network.name} has not announced this node, so other nodes cannot reach its Pods"
+    return ""
 
 
 @check("kubelet.version")

@@ -9,7 +9,6 @@ from cpkit.health.checks import Finding, etcd_hint, judge
 from cpkit.health.etcd import CATCH_UP, FULL, MIB, worth_defragmenting
 from cpkit.health.gate import gate_after, gate_before
 from cpkit.health.quorum import State, leader, membership
-from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import Snapshot
 
 SLACK, SPARE = 1.25, 32 * MIB  # a copy's pages are not as full as they could be, and it grows in steps
@@ -130,7 +129,9 @@ def refuse_as_leader(snapshot: Snapshot, node: str) -> None:
         raise Refused("not a member of the etcd cluster", hint="See: cpkit etcd members", node=node)
     if status.learner or state is State.LEARNER:
         raise Refused(
-            "a learner cannot become the leader", hint=f"Promote it first: {remedies(snapshot).add(node)}", node=node
+            "a learner cannot become the leader",
+            hint=f"Promote it first: {snapshot.layout.remedies.add(node)}",
+            node=node,
         )
     behind = _behind(snapshot, status)
     if state is not State.HEALTHY or behind > CATCH_UP:

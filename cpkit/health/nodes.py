@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
 from cpkit.health.checks import NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
-from cpkit.health.remedies import remedies
 from cpkit.layout.paths import UNITS
 from cpkit.snapshot.model import Clock, Snapshot
 from cpkit.text import join
@@ -30,7 +29,7 @@ def units(seen: NodeSeen) -> Iterator[Verdict]:
 
 
 def judge_units(seen: NodeSeen, wanted: Sequence[str]) -> Iterator[Verdict]:
-    bad, remedy = False, remedies(seen.snapshot)
+    bad, remedy = False, seen.snapshot.layout.remedies
     for name in wanted:
         unit = seen.host.units.get(name)
         logs = f"On {seen.node.name}: {remedy.logs(name)}"
@@ -128,7 +127,7 @@ def fsync(seen: NodeSeen) -> Iterator[Verdict]:
             "This value comes from etcd's metrics, so etcd must be running.",
         )
         return
-    text, hint = f"WAL fsync p99 is {p99 * 1000:.1f} ms since etcd started", remedies(seen.snapshot).fast_disk
+    text, hint = f"WAL fsync p99 is {p99 * 1000:.1f} ms since etcd started", seen.snapshot.layout.remedies.fast_disk
     if p99 > FSYNC_FAIL:
         yield fail(text, hint)
     else:

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
 from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
-from cpkit.health.remedies import remedies
 from cpkit.layout.paths import GUARD_UNIT, POLICY_UNIT
 from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
 from cpkit.text import join
@@ -42,14 +41,14 @@ def forwarding(seen: NodeSeen) -> Iterator[Verdict]:
     if seen.host.forwarding is None:
         yield unknown(f"cannot check IP forwarding: {seen.host.missing.get('forwarding', 'not read')}", "Try again.")
     elif seen.host.forwarding:
-        plan = seen.snapshot.plan
-        dropped = [*dropped_pods(plan.pods, seen.host.dropped_forwards)] if plan.pod_network == "flannel" else []
+        pods = seen.snapshot.plan.pods
+        dropped = [*dropped_pods(pods, seen.host.dropped_forwards)] if seen.snapshot.network.managed else []
         yield from (fail(*problem) for problem in dropped)
         if not dropped:
             yield ok("Pod traffic is forwarded")
     else:
         hint = (
-            f"{remedies(seen.snapshot).forwarding} To find what turned it off, run on the node: "
+            f"{seen.snapshot.layout.remedies.forwarding} To find what turned it off, run on the node: "
             "grep -rs forward /etc/sysctl.conf /etc/sysctl.d /etc/ufw/sysctl.conf"
         )
         yield fail("net.ipv4.ip_forward is 0, so Pods on this node cannot reach other nodes and DNS may fail", hint)
@@ -112,7 +111,7 @@ def pod_guard(snapshot: Snapshot) -> Iterator[Verdict]:
     hosts = {name: node.host for name, node in snapshot.kubelets.items() if node.host}
     if snapshot.kubelets and not hosts:
         yield unknown("no node responded", NODE_HINT)
-    elif snapshot.plan.pod_network != "flannel":
+    elif not snapshot.network.pod_guard:
         yield ok("left to the CNI plugin")
     else:
         problems = [problem for name, host in hosts.items() for problem in _pod_guard(name, host)]
@@ -167,9 +166,10 @@ def dns(seen: NodeSeen) -> Iterator[Verdict]:
     if seen.host.dns is None:
         yield unknown(f"cannot check cluster DNS: {seen.host.missing.get('dns', 'no query was sent')}", DNS_HINT)
     elif seen.host.dns:
-        verdict = warn if seen.snapshot.plan.pod_network == "none" else fail
-        between = "\n  If CoreDNS is running, check that UDP port 8472 is open between the nodes."
-        hint = DNS_HINT + (between if seen.snapshot.plan.pod_network == "flannel" else "")
+        network, hint = seen.snapshot.network, DNS_HINT
+        verdict = warn if network.installed_later else fail
+        if overlay := network.overlay:
+            hint += f"\n  If CoreDNS is running, check that UDP port {overlay.udp_port} is open between the nodes."
         yield verdict(f"DNS query to CoreDNS failed: {seen.host.dns}", hint)
     else:
         yield ok("DNS query to CoreDNS succeeded")

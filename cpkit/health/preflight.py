@@ -11,6 +11,7 @@ from cpkit.health.control_plane import issuer_problems
 from cpkit.health.nodes import compare_clocks
 from cpkit.health.pod_network import dropped_pods
 from cpkit.health.runtime import containerd_version, other_provider, too_old
+from cpkit.layout.catalog import LAYOUTS, NETWORKS
 from cpkit.layout.paths import RELAY_UNIT, RIVALS
 from cpkit.snapshot.model import (
     PRIVATE_PORTS,
@@ -73,7 +74,6 @@ OLDEST = {"debian": 12.0, "ubuntu": 22.04}
 OLDEST_RHEL = 9.0
 OLDEST_SYSTEMD = 249  # Ubuntu 22.04's
 GENERATED = "10-containerd-net.conflist"  # by containerd, from the template that role containerd installs
-VXLAN_HEADERS = 50  # bytes
 # What each disk needs: warn below the first, fail below the second.
 ROOM = {"etcd": (2 * GB, GB), "binaries": (2 * GB, GB), "state": (2 * GB, GB), "packages": (GB, GB // 5)}
 FEW_INODES = 1000
@@ -235,7 +235,9 @@ def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: Mach
     if not facts.unified_cgroups and spec.kubelet_config.get("failCgroupV1", True):
         hint = "Boot with systemd.unified_cgroup_hierarchy=1. Or allow it: kubelet_config: {failCgroupV1: false}"
         yield "the host uses cgroup v1, which prevents the kubelet from starting", hint
-    unneeded = {"vxlan"} if spec.cluster_pod_network != "flannel" else set()
+    unneeded = {name for network in NETWORKS.values() for name in network.kernel_modules} - {
+        *spec.network.kernel_modules
+    }
     if missing := sorted({*facts.missing_modules} - unneeded):
         hint = "Install the modules (on Ubuntu, from linux-modules-extra-…), or boot a different kernel."
         yield f"missing kernel modules: {join(missing)}", hint
@@ -245,12 +247,11 @@ def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: Mach
             "list them in /etc/modules-load.d and reboot, so that they load first."
         )
         yield f"blocked kernel modules: {join(blocked)}", hint
-    link = facts.interface_of(state.node.address)
-    if link and spec.cluster_pod_network == "flannel" and link.mtu < spec.cluster_pod_mtu + VXLAN_HEADERS:
-        text = f"the MTU of {link.name} is {link.mtu}, too small for a Pod MTU of {spec.cluster_pod_mtu} plus VXLAN"
+    link, overlay, pod_mtu = facts.interface_of(state.node.address), spec.network.overlay, spec.cluster_pod_mtu
+    if link and overlay and link.mtu < pod_mtu + overlay.header_bytes:
         yield (
-            text,
-            f"Set cluster_pod_mtu: {link.mtu - VXLAN_HEADERS}, or raise the MTU of {link.name} on every host.",
+            f"the MTU of {link.name} is {link.mtu}, too small for a Pod MTU of {pod_mtu} plus {overlay.protocol}",
+            f"Set cluster_pod_mtu: {link.mtu - overlay.header_bytes}, or raise the MTU of {link.name} on every host.",
         )
 
 
@@ -288,7 +289,7 @@ def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
     """The host firewall allows forwarded Pod traffic."""
     spec = snapshot.cluster.spec
     for state, facts in readable(snapshot):
-        if state.node.role == "load_balancer" or spec.cluster_pod_network != "flannel":
+        if state.node.role == "load_balancer" or not spec.network.managed:
             continue
         dropped = [*dropped_pods(str(spec.cluster_pod_cidr), facts.dropped_forwards)]
         for problem in dropped:
@@ -327,6 +328,7 @@ def _agreed(values: Iterable[str]) -> str:
 
 FREE = "machine.free"
 OTHER_TOOLS = {program for program, _ in RIVALS.values()}
+ADOPTABLE = {name for name, layout in LAYOUTS.items() if not layout.managed}
 ANOTHER = "Use a different host. To retire that cluster, back it up and tear it down with the tool that created it."
 ADOPT = f"{ANOTHER} Until then, cpkit can maintain it: cpkit adopt --help"
 
@@ -345,7 +347,7 @@ def machine_free(snapshot: PreflightSnapshot) -> Verdicts:
         text = f"part of a running cluster: {', '.join(filter(None, known))}"
         if facts.marker_name and difference:
             text = f"{difference}; {text}"
-        yield fail(text, advice or (ADOPT if runs.tool in {"kubeadm", "kubespray"} else ANOTHER), node=state.name)
+        yield fail(text, advice or (ADOPT if runs.tool in ADOPTABLE else ANOTHER), node=state.name)
 
 
 def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
@@ -355,7 +357,7 @@ def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
         hint = f"{advice} If it is no longer needed: {_move_aside(facts, data_dir)}".strip()
         found = [fail(difference, hint, node=state.name)] if difference else []
         found += _units(state, facts, snapshot.cluster.name)
-        if snapshot.cluster.spec.cluster_pod_network == "flannel" and state.node.role != "load_balancer":
+        if snapshot.cluster.network.managed and state.node.role != "load_balancer":
             found += _pod_networks(state, facts)
         yield from found
         if not found:

@@ -9,7 +9,6 @@ from shlex import quote
 from cpkit.errors import Refused, Unreachable, UsageError
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.health.checks import most_common
-from cpkit.health.remedies import remedies
 from cpkit.snapshot.model import ETCD_CLIENTS, Snapshot
 from cpkit.text import join, plural
 
@@ -334,7 +333,7 @@ def is_starting(snapshot: Snapshot, member: str) -> bool:
     facts = snapshot.nodes[member]
     if not (unit := facts.host.units.get("etcd") if facts.host else None):
         return False
-    if snapshot.plan.layout == "kubeadm":
+    if snapshot.layout.etcd_static_pod:
         return unit.running and str(ETCD_CLIENTS) not in facts.served
     return (unit.state, unit.sub) == ("activating", "start")
 
@@ -346,7 +345,7 @@ def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
 
 
 def _way_back(snapshot: Snapshot, member: str) -> str:
-    facts, remedy = snapshot.control_plane.get(member), remedies(snapshot)
+    facts, remedy = snapshot.control_plane.get(member), snapshot.layout.remedies
     if facts is None or facts.host is None:
         return f"the host is unreachable: power it on or fix its network, then: {remedy.start_etcd}"
     if facts.host.etcd_data:

@@ -16,12 +16,12 @@ def containerd_version(text: str) -> Version | None:
     return Version.parse(found[1]) if found else None
 
 
-def too_old(found: Version | None, kubernetes: Version, *, layout: str = "cpkit") -> Iterator[Verdict]:
+def too_old(found: Version | None, kubernetes: Version, *, managed: bool = True) -> Iterator[Verdict]:
     """What a version of Kubernetes has against a containerd that is to stay."""
     row = version_table().minors.get(kubernetes.series)
     if found is None or row is None:
         return
-    hint = f"Install containerd {row.containerd_tested} or newer. {OWN if layout == 'cpkit' else ''}".strip()
+    hint = f"Install containerd {row.containerd_tested} or newer. {OWN if managed else ''}".strip()
     if found < row.containerd_floor:
         yield fail(f"containerd {found} is too old: Kubernetes {kubernetes.series} needs {row.containerd_floor}", hint)
     elif found < row.containerd_tested:
@@ -58,7 +58,8 @@ def outdated_runtimes(snapshot: Snapshot, kubernetes: Version) -> dict[str, Vers
 def kept_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Verdict]:
     """What a version of Kubernetes has against the containerds that are not cpkit's."""
     for name, version in () if snapshot.plan.own_runtime else node_runtimes(snapshot).items():
-        yield from (each._replace(node=name) for each in too_old(version, kubernetes, layout=snapshot.plan.layout))
+        for verdict in too_old(version, kubernetes, managed=snapshot.layout.managed):
+            yield verdict._replace(node=name)
 
 
 @check("runtime.version")

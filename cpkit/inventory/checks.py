@@ -17,6 +17,7 @@ from cpkit.inventory.reader import READ
 from cpkit.inventory.secrets import LOGINS, is_secret
 from cpkit.inventory.spec import PASSWORDS, ClusterSpec, ConnectionSpec, section_of
 from cpkit.inventory.validators import is_address, node_name
+from cpkit.layout.network import host_port
 
 MAX_NODES = 7
 USERS_OWN = ("ansible_", "x_")
@@ -201,6 +202,6 @@ def check_unique(nodes: list[Node], hosts: list[Host], problems: list[Problem]) 
         if one.address == two.address:
             problems.append(Problem(places[two.name], f"{text} have the same address {one.address}"))
         elif (one.ssh.host, one.ssh.port, one.ssh.proxy_jump) == (two.ssh.host, two.ssh.port, two.ssh.proxy_jump):
-            where = f"{one.ssh.host}:{one.ssh.port}"
+            where = host_port(one.ssh.host, one.ssh.port)
             text = f"{text} are reached at the same ansible_host and ansible_port, {where}"
             problems.append(Problem(places[two.name], text))

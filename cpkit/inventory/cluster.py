@@ -5,6 +5,8 @@ from pathlib import Path
 
 from cpkit.inventory.spec import ClusterSpec, Role
 from cpkit.inventory.validators import API_PORT
+from cpkit.layout.model import Layout
+from cpkit.layout.network import Network, host_port
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,7 @@ class Endpoint:
     port: int = 6443
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return host_port(self.host, self.port)
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,14 @@ class Cluster:
     def name(self) -> str:
         """The cluster's name."""
         return self.spec.cluster_name
+
+    @property
+    def layout(self) -> Layout:
+        return self.spec.layout
+
+    @property
+    def network(self) -> Network:
+        return self.spec.network
 
     @property
     def nodes(self) -> tuple[Node, ...]:

@@ -105,7 +105,7 @@ def read_quietly(path_or_name: str | Path) -> Inventory:
         left_out=tuple(left_out),
         vault_ids=vault_ids() if secrets else (),
     )
-    if spec.cluster_layout == "cpkit":  # of a cluster that another tool has made, the addresses are what they are
+    if spec.layout.managed:  # of a cluster that another tool has made, the addresses are what they are
         check_addresses(cluster, hosts[0].where, problems)
     require_valid()
     warnings = redacted(warning for host in hosts for warning in host.warnings)

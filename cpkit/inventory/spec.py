@@ -30,6 +30,7 @@ from cpkit.inventory.validators import (
     data_directory,
     dns_name,
     image,
+    is_managed,
     login,
     member_url,
     minor_text,
@@ -42,6 +43,9 @@ from cpkit.inventory.validators import (
     typed_fields,
     written,
 )
+from cpkit.layout.catalog import find_layout, find_network
+from cpkit.layout.model import Layout
+from cpkit.layout.network import Network
 from cpkit.versions import AUTO, Version, version_table
 
 # What a new inventory switches on. One that does not name these keeps its cluster as it is.
@@ -515,7 +519,7 @@ class ClusterSpec(BaseModel):
             return str(table.unnamed)
         with _collected():
             version = Version.parse(value)
-            if info.data.get("cluster_layout", "cpkit") == "cpkit":  # any other has the version that it has
+            if is_managed(info):  # an adopted cluster may run any version
                 table.minor(version)
             return str(version)
 
@@ -527,7 +531,7 @@ class ClusterSpec(BaseModel):
 
     @model_validator(mode="after")
     def _etcd_above_its_floor(self) -> "ClusterSpec":
-        if self.cluster_layout != "cpkit":
+        if not self.layout.managed:
             return self
         floor = version_table().minor(self.kubernetes).etcd_floor
         if self.etcd < floor:
@@ -554,7 +558,7 @@ class ClusterSpec(BaseModel):
     @model_validator(mode="after")
     def _api_port_known(self) -> "ClusterSpec":
         port = self.kube_apiserver_extra_args.get("secure-port") or str(API_PORT)
-        if port != str(API_PORT) and (self.cluster_layout == "cpkit" or not port.isdecimal()):
+        if port != str(API_PORT) and (self.layout.managed or not port.isdecimal()):
             raise ValueError(
                 f"secure-port in kube_apiserver_extra_args must be {API_PORT}, not {port}; "
                 "for another port of the endpoint: cluster_endpoint: HOST:PORT"
@@ -581,7 +585,7 @@ class ClusterSpec(BaseModel):
 
     @model_validator(mode="after")
     def _own_etcd(self) -> "ClusterSpec":
-        if self.cluster_external_etcd and self.cluster_layout == "cpkit":
+        if self.cluster_external_etcd and self.layout.managed:
             raise ValueError("cluster_external_etcd is for adopted clusters: cpkit runs etcd on the control plane")
         return self
 
@@ -593,7 +597,7 @@ class ClusterSpec(BaseModel):
 
     @model_validator(mode="after")
     def _networks_apart(self) -> "ClusterSpec":
-        if self.cluster_layout == "cpkit" and self.cluster_service_cidr.overlaps(self.cluster_pod_cidr):
+        if self.layout.managed and self.cluster_service_cidr.overlaps(self.cluster_pod_cidr):
             raise ValueError(
                 f"cluster_service_cidr {self.cluster_service_cidr} overlaps cluster_pod_cidr {self.cluster_pod_cidr}"
             )
@@ -605,14 +609,22 @@ class ClusterSpec(BaseModel):
         return Version.parse(self.cluster_kubernetes_version)
 
     @property
+    def layout(self) -> Layout:
+        return find_layout(self.cluster_layout, external_etcd=bool(self.cluster_external_etcd))
+
+    @property
+    def network(self) -> Network:
+        return find_network(self.cluster_layout, self.cluster_pod_network)
+
+    @property
     def own_runtime(self) -> bool:
         """Whether cpkit installs containerd, runc and the CNI plugins."""
-        return self.cluster_layout == "cpkit" and self.containerd_provider == "cpkit"
+        return self.layout.managed and self.containerd_provider == "cpkit"
 
     @property
     def enforces_policies(self) -> bool:
         """Whether cpkit enforces NetworkPolicies; another Pod network does so itself."""
-        return self.cluster_network_policy and (self.cluster_layout, self.cluster_pod_network) == ("cpkit", "flannel")
+        return self.cluster_network_policy and self.network.policy_controller
 
     @property
     def issuer(self) -> str:

@@ -10,6 +10,9 @@ from pydantic import (
     ValidationInfo,
 )
 
+from cpkit.layout.catalog import find_layout
+from cpkit.layout.native import NATIVE
+
 MAX_PORT = 65535
 API_PORT = 6443
 STORES = "an absolute path, sftp://user@host/path or s3://bucket/prefix?endpoint=https://…&region=…"
@@ -134,10 +137,15 @@ def store_location(text: str) -> str:
     return text
 
 
+def is_managed(info: ValidationInfo) -> bool:
+    """Whether the spec that is being validated describes a cpkit-managed cluster."""
+    return find_layout(info.data.get("cluster_layout", NATIVE.name)).managed
+
+
 def data_directory(text: str, info: ValidationInfo) -> str:
     """A directory that the hardening of etcd's unit does not hide; a static Pod of kubeadm's sees any."""
     hidden = re.match("/(home|root|run/user|tmp|var/tmp|dev|proc|sys)(?=/|$)", text)
-    if hidden and info.data.get("cluster_layout", "cpkit") == "cpkit":
+    if hidden and is_managed(info):
         mount = f"to use that disk, mount {text} at /var/lib/etcd (mount --bind, and in /etc/fstab)"
         raise ValueError(f"must not be in {hidden.group()}, which etcd's service does not see; {mount}")
     return text

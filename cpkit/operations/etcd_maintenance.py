@@ -53,7 +53,7 @@ def etcd_change(cluster: Cluster, operation: str, listener: Listener, *, dry_run
 
 @contextmanager
 def _locked_run(cluster: Cluster, operation: str, listener: Listener, *, dry_run: bool) -> Iterator[Run]:
-    if cluster.spec.cluster_layout != "cpkit":  # nothing is written to its machines, so it is locked here alone
+    if not cluster.layout.managed:  # nothing is written to its machines, so it is locked here alone
         with open_run(cluster.name, operation) as run:
             yield run
         return

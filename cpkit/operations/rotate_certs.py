@@ -21,7 +21,7 @@ from cpkit.change.plays import Plays
 from cpkit.change.rolling import Turn, pending_nodes, stop_after_node
 from cpkit.errors import Refused, Unreachable, UsageError
 from cpkit.health.certificates import days_left, short_path
-from cpkit.health.checks import OF_OTHERS, Finding, judge, raise_blocking, wait_until_healthy
+from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.gate import gate_before
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
@@ -110,15 +110,10 @@ def _refuse_expired_cluster(target: RenewalTarget, snapshot: Snapshot) -> None:
         raise Refused(text, hint="Renew them on all nodes at once: cpkit rotate-certs --recover-expired")
 
 
-REQUESTS = {
-    "cpkit": "cpkit rotate-certs --csr-dir FOLDER",
-    "kubeadm": "kubeadm certs generate-csr, on a control-plane node",
-}
-
-
 def require_ca_keys(snapshot: Snapshot, nodes: tuple[str, ...], hint: str = "") -> None:
     """Refuse to sign certificates where the key of a CA is kept elsewhere."""
-    hint = hint or f"If it is kept elsewhere on purpose, sign there: {REQUESTS[snapshot.plan.layout]}"
+    request = snapshot.layout.unsupported.get("external-ca", "cpkit rotate-certs --csr-dir FOLDER")
+    hint = hint or f"If it is kept elsewhere on purpose, sign there: {request}"
     signing = [path for path in AUTHORITIES if path != ETCD_CA[0] or not snapshot.plan.external_etcd]
     for node in nodes:
         for each in snapshot.nodes[node].certificates:
@@ -284,7 +279,7 @@ def _plan_recovery(cluster: Cluster, snapshot: Snapshot) -> RotationPlan:
 
 def _wait_until_recovered(cluster: Cluster, plan: RotationPlan, listener: Listener) -> None:
     """Wait until all is well on the nodes that answered."""
-    others = OF_OTHERS[cluster.spec.cluster_layout]
+    others = cluster.layout.addon_checks
 
     def check(snapshot: Snapshot) -> tuple[Finding, ...]:
         return tuple(each for each in judge(snapshot) if each.node not in plan.unknown and each.check not in others)

@@ -199,7 +199,7 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
     if probe and not probe.ok:
         answer = f"is unavailable: {probe.error or f'HTTP {probe.status}'}"
     well = probe is not None and probe.ok
-    text.append(f"\nhttps://{plan.endpoint_host}:{plan.endpoint_port} {answer}", "dim" if well else "bold red")
+    text.append(f"\nhttps://{plan.endpoint} {answer}", "dim" if well else "bold red")
     at = datetime.fromtimestamp(snapshot.taken).astimezone().strftime("%H:%M:%S")
     return Panel(
         text,

@@ -14,6 +14,7 @@ from cpkit.inventory.hosts import Place
 from cpkit.inventory.load import Inventory
 from cpkit.inventory.secrets import shown
 from cpkit.inventory.template import scalar
+from cpkit.layout.network import host_port
 from cpkit.output.tables import compact_table
 from cpkit.ssh import route
 
@@ -63,7 +64,7 @@ def _machines_table(inventory: Inventory, ways: Mapping[str, dict[str, Any]]) ->
     table = compact_table("machine", "role", "address", "ssh")
     for _, node in inventory.machines:
         way = ways[node.name]
-        target = f"{way['user']}@{way['host']}:{way['port']}"
+        target = f"{way['user']}@{host_port(way['host'], way['port'])}"
         table.add_row(Text(node.name, "bold"), node.role.replace("_", " "), node.address, Text(target, overflow="fold"))
     return table
 

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
+from cpkit.layout.kubeadm import KUBEADM
 from cpkit.pki.authorities import CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA, Held, ca_file_of
 from cpkit.pki.certificates import (
     Authority,
@@ -29,27 +30,13 @@ from cpkit.pki.leaves import (
 )
 
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.+?-----END [A-Z ]*PRIVATE KEY-----\n?", re.DOTALL)
-KUBELET = "kubelet-client-current.pem"
+KUBELET = KUBEADM.kubelet_leaf
 CONTROLLER_FILES = ("controller-manager.conf", "scheduler.conf")
-# By the names that `cpkit certs` shows, in the order in which they are written.
-KUBEADM_LEAVES = (
-    "apiserver",
-    "apiserver-kubelet-client",
-    "apiserver-etcd-client",
-    "front-proxy-client",
-    "etcd/server",
-    "etcd/peer",
-    "etcd/healthcheck-client",
-    *CONTROLLER_FILES,
-    "admin.conf",
-    "super-admin.conf",
-    KUBELET,
-)
 
 
 def kubeadm_paths() -> tuple[str, ...]:
     """Every file on a node that decides what `renewed_files` returns."""
-    leaves = (path for name in KUBEADM_LEAVES for path in dict.fromkeys((leaf_path(name), key_path(leaf_path(name)))))
+    leaves = (path for name in KUBEADM.leaves for path in dict.fromkeys((leaf_path(name), key_path(leaf_path(name)))))
     return (*CLUSTER_CA, *ETCD_CA, *FRONT_PROXY_CA, *leaves)
 
 
@@ -61,7 +48,7 @@ def renews_itself(name: str, not_after: float, now: float) -> bool:
 def renewed_files(node: NodeIdentity, authorities: Held, held: Held, renewal: Renewal) -> tuple[NodeFile, ...]:
     """The certificates of a node that are due, with their keys. Whatever else is in their files stays."""
     files: list[NodeFile] = []
-    for name in filter(renewal.touches, KUBEADM_LEAVES):  # the CA of an external etcd has no key here
+    for name in filter(renewal.touches, KUBEADM.leaves):  # the CA of an external etcd has no key here
         path, text = leaf_path(name), held.get(leaf_path(name), "")
         certificate, key = (
             embedded_credentials(text) if name.endswith(".conf") else (text, held.get(key_path(path), ""))

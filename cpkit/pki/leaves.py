@@ -9,6 +9,8 @@ from typing import Literal
 
 from cryptography.hazmat.primitives import hashes
 
+from cpkit.layout.native import NATIVE
+from cpkit.layout.network import host_port
 from cpkit.pki.authorities import (
     BACKUP_KEY,
     CLUSTER_CA,
@@ -46,21 +48,8 @@ KUBELET_CLIENT_BINDING = (
 )
 ADMIN = "/etc/kubernetes/admin.conf"
 AuthorityName = Literal["cluster", "etcd", "front_proxy"]
-# In the order in which they are written.
-LEAVES = (
-    "apiserver",
-    "apiserver-kubelet-client",
-    "apiserver-etcd-client",
-    "front-proxy-client",
-    HEALTHCHECK_CLIENT,
-    "controller-manager",
-    "scheduler",
-    "etcd/server",
-    "etcd/peer",
-    "etcd/healthcheck-client",
-    "kubelet",
-)
-LEAF_NAMES = (*LEAVES, "admin.conf")  # the administrator's kubeconfig embeds its certificate
+LEAF_NAMES = NATIVE.leaves
+LEAVES = tuple(name for name in LEAF_NAMES if not name.endswith(".conf"))  # a kubeconfig embeds its certificate
 KUBELET_CONF = "/etc/kubernetes/kubelet.conf"
 CONTROLLERS = {"controller-manager": "system:kube-controller-manager", "scheduler": "system:kube-scheduler"}
 DAY = 86400.0
@@ -83,7 +72,7 @@ class NodeIdentity:
     key_type: str
     leaf_days: int
     role: Literal["control_plane", "worker"] = "control_plane"
-    layout: Literal["cpkit", "kubeadm"] = "cpkit"
+    managed: bool = True  # see Layout.managed
     kubelet: bool = True
     bound: bool = True  # whether API servers may use kubelets without being administrators
 
@@ -210,12 +199,12 @@ def mode_of(path: str) -> str:
 
 def node_files(node: NodeIdentity, authorities: Authorities, held: Held) -> tuple[NodeFile, ...]:
     """Every PKI file of a node. Certificates that fit are kept, so that a second call changes nothing."""
-    endpoint = f"https://{node.endpoint_host}:{node.endpoint_port}"
+    endpoint = f"https://{host_port(node.endpoint_host, node.endpoint_port)}"
     kubelet = [_kubeconfig_file(KUBELET_CONF, endpoint, f"system:node:{node.name}", "kubelet")] if node.kubelet else []
     if node.role == "worker":
         trusted = NodeFile(CLUSTER_CA[0], authorities.cluster.bundle_pem, "0644")
         return (trusted, *leaf_files(node, authorities, held), *kubelet)
-    own = f"https://{node.address}:6443"
+    own = f"https://{host_port(node.address, 6443)}"
     return (
         *rotation_files(node, authorities, held, authorities.files()),
         *(_kubeconfig_file(_controller_path(name), own, user, name) for name, user in CONTROLLERS.items()),
@@ -253,7 +242,7 @@ def pair_files(node: NodeIdentity, leaf: Leaf, bundle: str, certificate: str, ke
     """A certificate and its key, one after the other, as services may reload them in between."""
     if leaf.path == ADMIN:
         content = kubeconfig(
-            server=f"https://{node.endpoint_host}:{node.endpoint_port}",
+            server=f"https://{host_port(node.endpoint_host, node.endpoint_port)}",
             authority=f"certificate-authority-data: {encoded(bundle)}",
             user="kubernetes-admin",
             credentials=f"client-certificate-data: {encoded(certificate)}\n      client-key-data: {encoded(key)}",

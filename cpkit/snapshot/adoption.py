@@ -9,6 +9,9 @@ from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
 from cpkit.inventory.cluster import ExternalMember, Node
 from cpkit.inventory.validators import is_member_url
+from cpkit.layout.kubeadm import KUBEADM
+from cpkit.layout.kubespray import KUBESPRAY
+from cpkit.layout.model import Layout
 from cpkit.snapshot.collect import run_program
 from cpkit.snapshot.drift import Difference, KubeadmConfig, Rewrite, compare, render_files
 from cpkit.snapshot.etcd import PKI, open_member
@@ -122,9 +125,9 @@ class Machine:
         return server.flag("etcd-servers").split(",") if server else []
 
     @property
-    def layout(self) -> str:
-        """Who runs it. kubespray has kubeadm keep the keys in a folder of another name."""
-        return "kubespray" if self.host_etcd or self.pki == "/etc/kubernetes/ssl" else "kubeadm"
+    def layout(self) -> Layout:
+        """The layout that the node belongs to. Kubespray shows by its etcd service or its certificate directory."""
+        return KUBESPRAY if self.host_etcd or self.pki == KUBESPRAY.pki_directory else KUBEADM
 
     @property
     def address(self) -> str:

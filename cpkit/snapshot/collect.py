@@ -257,7 +257,7 @@ def issuers_to_ask(cluster: Cluster) -> list[tuple[str, str, str]]:
 
 def _read_static_pods(connection: Connection, cluster: Cluster, timeout: float) -> Manifests:
     """The manifests of a node whose control plane runs as static Pods; only they say where its files are."""
-    static = cluster.spec.cluster_layout != "cpkit" and connection.node.role == "control_plane"
+    static = cluster.layout.static_pods and connection.node.role == "control_plane"
     return read_manifests(connection, timeout=timeout) if static else Manifests()
 
 
@@ -427,8 +427,7 @@ class RestoreFacts:
 
 def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tuple[str, ...] = ()) -> RestoreFacts:
     """Read where one node keeps etcd's data, its state, and the digests of these files."""
-    layout = cluster.spec.cluster_layout
-    if layout == "kubeadm":  # whose API servers have their encryption keys anywhere
+    if not cluster.layout.managed:  # the encryption configuration may be at any path
         paths = tuple(path for path in paths if path != ENCRYPTION)
     manifests = _read_static_pods(connection, cluster, RESTORE_READ_TIMEOUT)
     storage = replace(manifests.etcd, data_dir=manifests.etcd.data_dir or cluster.spec.etcd_data_dir)
@@ -440,7 +439,7 @@ def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tup
         section="restore",
         data_dir=storage.data_dir,
         paths=paths,
-        layout=layout,
+        layout=cluster.spec.cluster_layout,
         host_paths=manifests.host_paths,
     )
     return replace(facts, storage=storage, duplicate_manifests=manifests.duplicates)

@@ -5,6 +5,7 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from cpkit.layout.network import host_port
 from cpkit.snapshot.collect import run_program
 from cpkit.snapshot.edits import Edit, find_edits, kubelet_settings, pod_settings
 from cpkit.snapshot.etcd import PKI
@@ -94,7 +95,10 @@ def _advertised(api_server: str) -> str:
     """The API server's ADDRESS:PORT. An upgrade takes it from an annotation, whatever the flags say."""
     server = parse_container(api_server, "kube-apiserver")
     annotations = (parse_document(api_server).get("metadata") or {}).get("annotations") or {}
-    candidates = (str(annotations.get(ADVERTISED)), f"{server.flag('advertise-address')}:{server.flag('secure-port')}")
+    candidates = (
+        str(annotations.get(ADVERTISED)),
+        host_port(server.flag("advertise-address"), server.flag("secure-port")),
+    )
     return next((text for text in candidates if text.rpartition(":")[2].isdecimal()), ANY_ADDRESS)
 
 

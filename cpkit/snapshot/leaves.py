@@ -7,7 +7,7 @@ from typing import Any
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.pki.authorities import ETCD_CA, ca_file_of
 from cpkit.pki.certificates import OTHER_CA, Profile, difference
-from cpkit.pki.kubeadm import KUBEADM_LEAVES, renews_itself
+from cpkit.pki.kubeadm import renews_itself
 from cpkit.pki.leaves import EXPIRED, HeldLeaf, NodeIdentity, Renewal, leaf_path, leaves_of
 from cpkit.snapshot.model import Certificate, NodeFacts, Snapshot
 
@@ -91,10 +91,11 @@ def due_leaves(cluster: Cluster, snapshot: Snapshot, renewal: Renewal) -> Renewa
 
 def _wanted_leaves(cluster: Cluster, facts: NodeFacts, now: float) -> dict[str, Profile | None]:
     """The certificates of a node by name, and what each is to say. Those of kubeadm's say what they said before."""
-    if cluster.spec.cluster_layout == "cpkit":
+    if cluster.layout.managed:
         return {leaf.name: leaf.profile for leaf in leaves_of(node_identity(cluster, facts))}
     elsewhere = ETCD_CA[0] if cluster.external_members else ""
-    held = {name: _find_certificate(facts, name) for name in KUBEADM_LEAVES if ca_file_of(leaf_path(name)) != elsewhere}
+    names = [name for name in cluster.layout.leaves if ca_file_of(leaf_path(name)) != elsewhere]
+    held = {name: _find_certificate(facts, name) for name in names}
     there = {name: each for name, each in held.items() if each and not each.error}
     return {name: None for name, each in there.items() if not renews_itself(name, each.not_after, now)}
 

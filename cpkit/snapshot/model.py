@@ -7,6 +7,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 
 from cpkit.etcd.client import MemberRow, MemberStatus
 from cpkit.inventory.cluster import Cluster, Node
+from cpkit.layout.catalog import find_layout, find_network
+from cpkit.layout.model import Layout
+from cpkit.layout.network import Network, host_port
 from cpkit.pki.certificates import Profile
 from cpkit.snapshot import agent
 
@@ -254,9 +257,9 @@ class DesiredState:
     extra_sans: tuple[str, ...] = ()
     emulates: str = ""
     workers: dict[str, str] = field(default_factory=dict)
-    pod_network: str = "flannel"  # empty where it is none of cpkit's business
+    pod_network: str = "flannel"  # the name of Snapshot.network; empty in an adopted cluster
     pods: str = "10.244.0.0/16"  # their addresses
-    layout: str = "cpkit"
+    layout: str = "cpkit"  # the name of Snapshot.layout
     containerd_provider: str = "cpkit"
     network_policy: bool = False
     jump: bool = False  # whether SSH reaches the nodes through another host
@@ -268,9 +271,13 @@ class DesiredState:
         return tuple(self.external_etcd or self.control_plane)
 
     @property
+    def endpoint(self) -> str:
+        return host_port(self.endpoint_host, self.endpoint_port)
+
+    @property
     def own_runtime(self) -> bool:
         """Whether cpkit installs containerd."""
-        return self.layout == self.containerd_provider == "cpkit"
+        return find_layout(self.layout).managed and self.containerd_provider == "cpkit"
 
     @cached_property
     def by_address(self) -> Mapping[str, str]:
@@ -293,9 +300,9 @@ class DesiredState:
             extra_sans=cluster.spec.cluster_extra_sans,
             emulates=cluster.spec.cluster_emulated_version,
             workers={node.name: node.address for node in cluster.workers},
-            pod_network=cluster.spec.cluster_pod_network if cluster.spec.cluster_layout == "cpkit" else "",
+            pod_network=cluster.network.name,
             pods=str(cluster.spec.cluster_pod_cidr),
-            layout=cluster.spec.cluster_layout,
+            layout=cluster.layout.name,
             containerd_provider=cluster.spec.containerd_provider,
             network_policy=cluster.spec.enforces_policies,
             external_etcd=cluster.spec.cluster_external_etcd,
@@ -362,6 +369,14 @@ class Snapshot:
     nodes: dict[str, NodeFacts]
     etcd: EtcdFacts
     endpoint: Probe | None = None  # /readyz as the API's clients see it; None without a CA to verify it against
+
+    @cached_property
+    def layout(self) -> Layout:
+        return find_layout(self.plan.layout, external_etcd=bool(self.plan.external_etcd))
+
+    @cached_property
+    def network(self) -> Network:
+        return find_network(self.plan.layout, self.plan.pod_network)
 
     @cached_property
     def names(self) -> tuple[str, ...]:

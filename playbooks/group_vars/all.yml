@@ -21,7 +21,9 @@ cluster_feature_gates: {}
 # The address that other nodes use to reach this node.
 node_address: "{{ ansible_host | default(inventory_hostname) }}"
 
-# Derived values.
+# Derived values. Roles use the fields of the layout and the network (see cpkit/layout/), and never compare their names.
+cluster__layout: "{{ cluster_layout | cpkit_layout }}"
+cluster__network: "{{ cluster_layout | cpkit_network(cluster_pod_network) }}"
 cluster__kubernetes: "{{ cluster_kubernetes_version }}"
 # Until an upgrade is finalized, nodes keep their kubelet version, and cpkit does not let new hosts join.
 cluster__kubelet: "{{ (cluster_emulated_version and host_facts.kubelet) or cluster__kubernetes }}"
@@ -41,15 +43,16 @@ cluster__logins: /etc/cpkit/registry-logins.json
 cluster__pause_image: "registry.k8s.io/pause:{{ lookup('cpkit', 'pause_version') }}"
 cluster__coredns_image: "registry.k8s.io/coredns/coredns:v{{ lookup('cpkit', 'coredns_version') }}"
 cluster__metrics_image: "registry.k8s.io/metrics-server/metrics-server:v{{ lookup('cpkit', 'metrics_server_version') }}"
-cluster__policies: "{{ cluster_network_policy and cluster_pod_network == 'flannel' }}"
+cluster__policies: "{{ cluster_network_policy and cluster__network.policy_controller }}"
 cluster__endpoint_host: "{{ cluster_endpoint.split(':')[0] }}"
 cluster__endpoint_port: "{{ cluster_endpoint.split(':')[1] | default('6443', true) if ':' in cluster_endpoint else '6443' }}"
+cluster__endpoint: "{{ cluster__endpoint_host | cpkit_host_port(cluster__endpoint_port) }}"
 # Nodes that are being removed from the cluster.
 cluster__leaving: []
 cluster__members: "{{ groups['control_plane'] | difference(cluster__leaving) | sort }}"
 cluster__initial_cluster: >-
-  {{ cluster__members | zip(cluster__members | map('extract', hostvars, 'node_address')) | map('join', '=https://')
-     | map('regex_replace', '^(.*)$', '\1:2380') | join(',') }}
+  {{ cluster__members | zip(cluster__members | map('extract', hostvars, 'node_address') | map('cpkit_host_port', 2380))
+     | map('join', '=https://') | join(',') }}
 cluster__service_address: "{{ lookup('cpkit', 'address', network=cluster_service_cidr, number=1) }}"
 cluster__dns_address: "{{ lookup('cpkit', 'address', network=cluster_service_cidr, number=10) }}"
 cluster__emulation: "{{ {'emulated-version': cluster_emulated_version} if cluster_emulated_version else {} }}"
@@ -66,7 +69,7 @@ cluster__keep: ""
 # Inputs for issuing a node's certificates.
 cluster__certificate_node:
   role: "{{ 'control_plane' if inventory_hostname in groups['control_plane'] else 'worker' }}"
-  layout: "{{ cluster_layout }}"
+  managed: "{{ cluster__layout.managed }}"
   name: "{{ inventory_hostname }}"
   address: "{{ node_address }}"
   endpoint_host: "{{ cluster__endpoint_host }}"

@@ -33,4 +33,4 @@
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: restarted
-      loop: "{{ ['kubelet', 'kube-proxy'] + (['flannel'] if cluster_pod_network == 'flannel' else []) }}"
+      loop: "{{ ['kubelet'] + cluster__network.units }}"

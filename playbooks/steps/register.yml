@@ -12,4 +12,4 @@
         name: "{{ item }}"
         state: restarted
         no_block: true # flannel fails until the Node object exists, so the caller waits instead
-      loop: "{{ ['kubelet'] + (['flannel'] if cluster_pod_network == 'flannel' else []) }}"
+      loop: "{{ ['kubelet'] + cluster__network.plugin_units }}"

@@ -102,7 +102,7 @@ def test_nothing_changes_a_cluster_of_kubespray(inventory: Path, words: str) -> 
     inventory.write_text(inventory.read_text().replace("kubeadm", "kubespray"))
     with pytest.raises(Refused, match="kubespray runs the control plane of prod") as refused:
         invoke(app, *words.split(), "-i", str(inventory))
-    assert refused.value.hint.startswith("Instead: kubespray's " if words in CARE else "Instead: ")
+    assert refused.value.hint.startswith("Instead: Kubespray's " if words in CARE else "Instead: ")
 
 
 @pytest.mark.parametrize(

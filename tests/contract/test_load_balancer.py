@@ -18,6 +18,7 @@ import pytest
 from jinja2 import Environment
 from ruamel.yaml import YAML
 
+from cpkit.layout.network import host_port
 from cpkit.paths import ansible_root
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key
 from tests.contract.processes import children, free_port, wait_until_listening
@@ -129,6 +130,7 @@ class Balancer:
 def rendered(template: str, **variables: Any) -> str:
     """A template of the role, as Ansible writes it by default."""
     environment = Environment(trim_blocks=True, keep_trailing_newline=True, autoescape=False)  # noqa: S701
+    environment.filters["cpkit_host_port"] = host_port
     defaults = YAML(typ="safe").load(ROLE / "defaults" / "main.yml")
     hosts = {name: {"node_address": address} for name, address in ADDRESSES.items()}
     text = (ROLE / "templates" / template).read_text()

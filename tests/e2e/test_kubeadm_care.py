@@ -8,6 +8,7 @@ import pytest
 from cpkit.errors import Exit
 from cpkit.inventory.cluster import Node
 from cpkit.inventory.load import load_inventory
+from cpkit.layout.kubeadm import KUBEADM
 from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.operations.lab.kubeadm_files import PAUSE
 from cpkit.pki import kubeadm
@@ -82,7 +83,7 @@ def kubectl(lab, words):
 
 def certificates(lab):
     """Return the certificates that kubeadm has issued, by node and name."""
-    return {place: entry for place, entry in credentials(lab).items() if place[1] in kubeadm.KUBEADM_LEAVES}
+    return {place: entry for place, entry in credentials(lab).items() if place[1] in KUBEADM.leaves}
 
 
 def changing_turn(number):

@@ -8,7 +8,7 @@ import pytest
 from cpkit.health.certificates import credentials
 from cpkit.health.checks import CHECKS, judge
 from cpkit.health.gate import gate_after, gate_before
-from cpkit.health.remedies import KubeadmRemedies, Remedies
+from cpkit.layout.remedies import KubeadmRemedies, Remedies
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import Edit, Raw, captured, certificate, document, host, snapshot_with, unreachable
 

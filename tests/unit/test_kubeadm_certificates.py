@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
+from cpkit.layout.kubeadm import KUBEADM
 from cpkit.pki.authorities import CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA, ca_file_of
 from cpkit.pki.certificates import (
     Authority,
@@ -18,7 +19,7 @@ from cpkit.pki.certificates import (
     new_key,
     profile_of,
 )
-from cpkit.pki.kubeadm import KUBEADM_LEAVES, KUBELET, PRIVATE_KEY, kubeadm_paths, renewed_files
+from cpkit.pki.kubeadm import KUBELET, PRIVATE_KEY, kubeadm_paths, renewed_files
 from cpkit.pki.leaves import NodeIdentity, Renewal, embedded_credentials, key_path, kubeconfig, leaf_path
 
 Files = dict[str, str]
@@ -34,7 +35,7 @@ def made(age: int = 0) -> Files:
     for paths in (CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA):
         authority = new_authority("ca", key_type="ecdsa-p256", days=3650)
         files |= dict(zip(paths, (authority.certificate_pem, authority.key_pem), strict=True))
-    for name in KUBEADM_LEAVES:
+    for name in KUBEADM.leaves:
         path, key = leaf_path(name), new_key("ecdsa-p256")
         ca_file = ca_file_of(path)
         signer = Authority.from_pem(files[ca_file], files[key_path(ca_file)])
@@ -72,7 +73,7 @@ def held() -> Files:
 def test_every_certificate_says_what_it_said(held: Files) -> None:
     assert held.keys() == {*kubeadm_paths()}
     renewed = held | {file.path: file.content for file in renewed_files(NODE, held, held, ALL)}
-    for name in (name for name in KUBEADM_LEAVES if name != KUBELET):
+    for name in (name for name in KUBEADM.leaves if name != KUBELET):
         (old, _), (new, key) = pair(held, name), pair(renewed, name)
         assert new.serial_number != old.serial_number
         assert (profile_of(new), new.subject) == (PROFILE, old.subject)
@@ -93,7 +94,7 @@ def test_what_is_good_for_long_is_kept_and_what_expires_soon_is_not(held: Files)
     assert renewed_files(NODE, held, held, Renewal()) == ()
     soon = made(age=300)
     assert {file.path for file in renewed_files(NODE, soon, soon, Renewal())} == {
-        path for name in KUBEADM_LEAVES if name != KUBELET for path in (leaf_path(name), key_path(leaf_path(name)))
+        path for name in KUBEADM.leaves if name != KUBELET for path in (leaf_path(name), key_path(leaf_path(name)))
     }
 
 

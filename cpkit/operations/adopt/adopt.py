@@ -10,6 +10,7 @@ from cpkit.change.refusals import Refusal
 from cpkit.errors import UsageError, require_known
 from cpkit.inventory.template import InitRequest, Machines, create_inventory, draft_inventory, require_free
 from cpkit.inventory.validators import API_PORT
+from cpkit.layout.kubeadm import KUBEADM
 from cpkit.operations.adopt import refusals
 from cpkit.operations.adopt.refusals import refuse
 from cpkit.operations.adopt.settings import Settings, endpoint_of, settings_of
@@ -60,7 +61,7 @@ class Adoption:
 def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoption:
     """Read the cluster of the host that is named, and write its inventory unless something forbids it."""
     (name, address), *_ = request.hosts
-    connection = {"cluster_layout": "kubeadm", "ansible_ssh_common_args": request.ssh_args}
+    connection = {"cluster_layout": KUBEADM.name, "ansible_ssh_common_args": request.ssh_args}
     draft = InitRequest(
         request.target,
         control_plane=((name, address),),
@@ -164,7 +165,7 @@ def notes_on(
         certificate = certificate_from_pem(machine.certificate)
         left = (certificate.not_valid_after_utc.timestamp() - now) / DAY if certificate else SOON_DAYS
         if left < SOON_DAYS:
-            how = "cpkit rotate-certs" if machine.layout == "kubeadm" else "kubespray's k8s-certs-renew.sh"
+            how = machine.layout.unsupported.get("rotate-certs", "cpkit rotate-certs")
             yield f"certificates of {name} expire in {max(left, 0):.0f} days: renew them with {how}"
     yield from _notes_on_other_tools(machines, cluster)
     if others := [node.name for node in cluster.nodes if not _linux(node)]:
@@ -177,8 +178,8 @@ def _notes_on_other_tools(machines: Mapping[str, Machine], cluster: FoundCluster
             yield f"{path} on {name} duplicates a static Pod: move it elsewhere before a restore or an upgrade"
         if machine.renewers:
             yield f"something else renews certificates on {name} as well: {join(machine.renewers)}"
-    if any(machine.layout == "kubespray" for machine in machines.values()):
-        yield "kubespray runs this cluster: cpkit reads it and takes backups, and leaves all changes to kubespray"
+    for tool in {machine.layout.name for machine in machines.values() if machine.layout.read_only}:
+        yield f"{tool} runs this cluster: cpkit reads it and takes backups, and leaves all changes to {tool}"
     if cluster.managers:
         yield f"{join(cluster.managers)} acts on the same nodes: pause it before cpkit changes them"
 

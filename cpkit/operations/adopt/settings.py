@@ -16,6 +16,8 @@ from ruamel.yaml import YAML
 from cpkit.inventory.schema import variables_schema
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.inventory.validators import API_PORT
+from cpkit.layout.network import host_port
+from cpkit.layout.paths import PKI
 from cpkit.operations.adopt.refusals import external_members
 from cpkit.paths import ansible_root
 from cpkit.pki.certificates import certificate_from_pem, sans_of
@@ -28,7 +30,6 @@ ROLES = {
     "kube-controller-manager": "kube_controller_manager",
     "kube-scheduler": "kube_scheduler",
 }
-PKI = "/etc/kubernetes/pki"
 # Variables that hold a flag of etcd, and what etcd does without the flag.
 ETCD = {
     "etcd_data_dir": ("data-dir", "/var/lib/etcd"),
@@ -42,7 +43,7 @@ OF_KUBESPRAY = re.compile("name|(peer-)?(cert|key|trusted-ca)-file|etcd-(ca|cert
 KUBELET = {"config", "kubeconfig", "bootstrap-kubeconfig", "container-runtime-endpoint", "pod-infra-container-image"}
 ISSUER = "service-account-issuer"  # the first signs tokens, and an inventory has a variable for the others
 FILE = re.compile("(file|config)$")  # flags that name a file with more settings
-REFERENCE = re.compile(r"\{\{ (\w+) \}\}")
+REFERENCE = re.compile(r"\{\{ (\w+)(?: \| cpkit_host_port\((\d+)\))? \}\}")
 LONGEST = 100  # characters of a value that are shown
 NOTHING: tuple[object, ...] = (None, "", "0", "0s", {}, [])
 
@@ -124,7 +125,7 @@ def _of_cluster(machine: Machine) -> dict[str, Any]:
     services = server.flag("service-cluster-ip-range") if server else ""
     pods = manager.flag("cluster-cidr") if manager else ""
     found: dict[str, Any] = {
-        "cluster_layout": machine.layout,
+        "cluster_layout": machine.layout.name,
         "cluster_kubernetes_version": machine.version,
         "cluster_etcd_version": machine.member.version,
         "cluster_emulated_version": server.flag("emulated-version").removeprefix("kube=") if server else "",
@@ -183,11 +184,15 @@ def _variables_of(role: str) -> dict[str, Any]:
     return found
 
 
-def _filled(given: Any, known: Mapping[str, Any]) -> Any:
-    """What a role writes, where that is no more than the values of variables."""
-    return json.loads(
-        REFERENCE.sub(lambda found: json.dumps(str(known.get(found[1], found[0])))[1:-1], json.dumps(given))
-    )
+def _filled(template: Any, variables: Mapping[str, Any]) -> Any:
+    """Render a role's value as far as it only refers to variables, or joins one with a port."""
+
+    def render(reference: re.Match[str]) -> str:
+        name, port = reference.groups()
+        value = str(variables.get(name, reference[0]))
+        return json.dumps(host_port(value, port) if port else value)[1:-1]
+
+    return json.loads(REFERENCE.sub(render, json.dumps(template)))
 
 
 def _deviations(component: str, name: str, machine: Machine, values: Mapping[str, Any]) -> dict[str, str]:
@@ -195,7 +200,7 @@ def _deviations(component: str, name: str, machine: Machine, values: Mapping[str
     process, role = machine.process(component), ROLES[component]
     if not process:
         return {}
-    pki = machine.pki if machine.layout == "kubespray" else PKI
+    pki = machine.pki if machine.host_etcd else machine.layout.pki_directory
     known = {**values, "inventory_hostname": name, "node_address": machine.address}
     known |= {"etcd__pki": f"{pki}/etcd", "kube_apiserver__pki": pki, "kube_controller_manager__pki": pki}
     own: dict[str, str] = _filled(_variables_of(role)[f"{role}__args"], known)

@@ -10,6 +10,7 @@ from typing import Any
 
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.inventory.validators import API_PORT
+from cpkit.layout.network import host_port
 from cpkit.versions import version_table
 
 REGISTRY = "registry.k8s.io"
@@ -81,7 +82,7 @@ def _pod_network(addresses: IPv4Network) -> str:
 
 def _configuration(cluster: Cluster, node: Node, options: KubeadmOptions) -> str:
     """That of `kubeadm init` for the first node, and that of `kubeadm join` for the others."""
-    version, endpoint = {"apiVersion": "kubeadm.k8s.io/v1beta4"}, f"{cluster.endpoint.host}:{options.port}"
+    version, endpoint = {"apiVersion": "kubeadm.k8s.io/v1beta4"}, host_port(cluster.endpoint.host, options.port)
     # A lab's machine has its host's kernel and swap, and may be busy.
     own = {**version, "nodeRegistration": {"ignorePreflightErrors": ["all"]}, "timeouts": {"kubernetesAPICall": "4m"}}
     server = {

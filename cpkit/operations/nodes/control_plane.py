@@ -16,6 +16,7 @@ from cpkit.health.quorum import MembershipStage, State, joining, leader, leaving
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.edit import with_address, with_nodes, without_nodes
 from cpkit.kube import kubectl
+from cpkit.layout.network import host_port
 from cpkit.operations.nodes.change import NodeChange, NodeOptions, NodeResult, open_node_change, parse_nodes
 from cpkit.operations.nodes.membership import EtcdMembership, show_copy
 from cpkit.operations.nodes.state import (
@@ -109,7 +110,7 @@ def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
             with change.monitored():
                 _take_out_nodes(change, snapshot, stages)
                 change.write_inventory(lambda: without_nodes(cluster.inventory, listed))
-        units = "kubelet kube-proxy flannel kube-apiserver kube-controller-manager kube-scheduler etcd"
+        units = f"kubelet {' '.join(cluster.network.units)} kube-apiserver kube-controller-manager kube-scheduler etcd"
         stop = f"systemctl disable --now {units}"
         warning = f"{join(silent)} still has the cluster's keys. If it comes back, run there: {stop}" if silent else ""
         return change.result(warning)
@@ -178,7 +179,7 @@ def _join_etcd(change: NodeChange, name: str, joining_nodes: Sequence[str]) -> N
     if member_state(snapshot, name) is State.HEALTHY:
         return
     joining(membership(snapshot), [name])  # refuse it if quorum is in danger by now
-    url = f"https://{snapshot.plan.control_plane[name]}:{ETCD_PORT}"
+    url = f"https://{host_port(snapshot.plan.control_plane[name], ETCD_PORT)}"
     etcd = EtcdMembership(members_over_ssh(change.cluster), snapshot, [name])
     with change.step(f"Add {name} to etcd as a learner", nodes=[name]):
         listed = etcd.add_learner(url)

@@ -66,7 +66,7 @@ def remove_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *
                 with change.locked(change.servers):
                     _take_out_workers(change, snapshot, names)
                 change.write_inventory(lambda: without_nodes(cluster.inventory, frozenset(names), "worker"))
-        stop = "systemctl disable --now kubelet kube-proxy flannel"
+        stop = f"systemctl disable --now kubelet {' '.join(cluster.network.units)}"
         return change.result(f"If {join(silent)} comes back, run there: {stop}" if silent else "")
 
 

@@ -14,9 +14,9 @@ from cpkit.backup.store import Store
 from cpkit.backup.verify import VerifiedBackup
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_known
 from cpkit.health.checks import Finding
-from cpkit.health.remedies import MOVE_DUPLICATE
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import SHARED_API_FLAGS
+from cpkit.layout.remedies import MOVE_DUPLICATE
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.collect import ABORTING, RestoreFacts
 from cpkit.snapshot.in_progress import Facts, RestoreInProgress
@@ -140,7 +140,7 @@ def find_objections(
     """List everything that forbids to restore this backup on these nodes, and what is worth a warning."""
     objections = [*_check_backup(cluster, backup)]
     for name, each in facts.items():
-        if each.lacking and not each.error and cluster.spec.cluster_layout == "kubeadm":
+        if each.lacking and not each.error and not cluster.layout.managed:
             hint = f"Restore without it: --lost {name}. Then have it join: kubeadm join --control-plane"
             objections.append(_fail("machine", "kubeadm has not made it a control-plane node", node=name, hint=hint))
         if each.error:
@@ -148,7 +148,7 @@ def find_objections(
             objections.append(Finding("restore.reach", name, "unknown", f"unreachable: {each.error}", hint))
             continue
         objections += _check_node(cluster, backup, name, each)
-        objections += _check_storage(name, each, static=cluster.spec.cluster_layout == "kubeadm")
+        objections += _check_storage(name, each, static=cluster.layout.etcd_static_pod)
         if not (found and found.reached(name, "prepared")):
             objections += _check_disk(backup.snapshot.size, name, each)
     return tuple(objections)
@@ -176,13 +176,13 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
         hint = "It was taken without encryption, and so without keys. Restore an encrypted one."
         yield _fail("keys", f"the backup lacks {what}", hint=hint)
     moved = [name for name in ("data-dir", "wal-dir") if name in spec.etcd_extra_args]
-    if moved and spec.cluster_layout == "cpkit":  # elsewhere the manifests decide
+    if moved and cluster.layout.managed:  # elsewhere the manifests decide
         yield _fail("nodes", f"etcd_extra_args sets {join(moved)}; a restore supports only etcd_data_dir")
     if not manifest.source.quorum:
         text = "the backup was taken without quorum and may lack the last writes"
         yield Finding("restore.quorum", "", "warn", text, "")
     flags = api_server_flags(backup.files)
-    for name, value in spec.shared_api_flags.items() if spec.cluster_layout == "cpkit" else ():
+    for name, value in spec.shared_api_flags.items() if cluster.layout.managed else ():
         if flags.get(name, value) != value:
             yield _fail("settings", f"the backup's API server had --{name}={flags[name]}, the inventory sets {value}")
 
@@ -192,7 +192,7 @@ def check_kubeadm_servers(backup: VerifiedBackup, snapshot: Snapshot) -> Iterato
 
     One without encryption keys is recorded in a backup as one that does not encrypt.
     """
-    if snapshot.plan.layout != "kubeadm":
+    if snapshot.layout.managed:
         return
     expected = backup.digests.get(archive_name(ENCRYPTION), "")
     plain = hashlib.sha256(UNENCRYPTED).hexdigest()

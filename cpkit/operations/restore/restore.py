@@ -23,7 +23,7 @@ from cpkit.change.plays import Plays, apply_roles
 from cpkit.change.preflight import require_preflight, say_findings
 from cpkit.errors import CpkitError, Refused
 from cpkit.etcd.client import MemberClient, range_end
-from cpkit.health.checks import CHECKS, OF_OTHERS, Finding, judge, raise_blocking, wait_until_healthy
+from cpkit.health.checks import CHECKS, Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.control_plane import ELECTED
 from cpkit.health.kubelets import misregistered
 from cpkit.health.quorum import leader
@@ -155,7 +155,7 @@ class RestoreCheck:
 
     def _counts(self, finding: Finding) -> bool:
         """A lost node is unhealthy, and so are the balancers that miss it."""
-        if finding.check in OF_OTHERS[self.cluster.spec.cluster_layout]:
+        if finding.check in self.cluster.layout.addon_checks:
             return False
         return not self.lost or (finding.node not in self.lost and not finding.check.startswith("lb."))
 
@@ -268,7 +268,7 @@ def _check_everything(
         say_findings(objections, listener)
         raise_blocking(objections, "it cannot be restored now", "Nothing was changed.")
     unprepared = tuple(name for name, each in facts.items() if each.lacking)
-    if cluster.spec.cluster_layout == "kubeadm":
+    if not cluster.layout.managed:
         fetch_binaries(cluster, listener, only=[ETCD])  # for etcdutl
     elif unprepared:
         with step("Run the preflight checks"):
@@ -314,8 +314,7 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
                 with plays.step(f"Delete the Nodes {join(gone)} of the backup"):
                     _delete_nodes(cluster_without_lost(cluster, options.lost), gone)
             snapshot = collect(cluster)
-            own = cluster.spec.cluster_layout == "cpkit"
-            if own and _lacks_kubelets(snapshot):
+            if cluster.layout.managed and _lacks_kubelets(snapshot):
                 with plays.step("Start the kubelets of new machines"):
                     fetch_binaries(cluster, listener)
                     apply_roles(plays, ansible.play_on(cluster, "site.yml").without(options.lost))
@@ -323,12 +322,12 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
                 with plays.step("Let the Nodes read NetworkPolicies again"), plays.locked(play.limit):
                     plays.play("steps/addons.yml", limit=play.limit)
             # Nodes that joined after the backup, or that had other addresses for their Pods then.
-            if changed := [name for name in snapshot.nodes if own and misregistered(snapshot, name)]:
+            if changed := [name for name in snapshot.nodes if cluster.layout.managed and misregistered(snapshot, name)]:
                 with plays.step(f"Register {join(changed)} again"), plays.locked(play.limit):
                     plays.play("steps/register.yml", limit=",".join(changed))
         with plays.step("Check the cluster"):
             findings = check.check_cluster()
-            if own:
+            if cluster.layout.managed:
                 _let_api_servers_use_kubelets(cluster_without_lost(cluster, options.lost))
             run.report(findings=[asdict(finding) for finding in findings if finding.level != "ok"])
         kubeconfig = kube.default_kubeconfig_path(cluster.name)

@@ -26,7 +26,7 @@ def find_binaries(arguments: dict[str, Any], arch: str, variables: dict[str, Any
         bool(arguments.get("runtime")),
         bool(arguments.get("metrics")),
         arguments.get("images", ()),
-        arguments.get("flannel", True),
+        arguments.get("network", Extras.network),
     )
     unneeded = CONTROL_PLANE_ONLY if "worker" in variables.get("group_names", ()) else set()
     targets = [target for target in node_targets(kubernetes, etcd, extras, arch) if target.product not in unneeded]

@@ -27,7 +27,7 @@ from cpkit.processes import read_secrets
 CLIENTS = {
     "controller-manager": ("kube-controller-manager",),
     "scheduler": ("kube-scheduler",),
-    "kubelet": ("kubelet", "kube-proxy", "flannel"),
+    "kubelet": ("kubelet",),
     KUBELET: ("kubelet",),
 }
 
@@ -46,7 +46,7 @@ class ActionModule(ActionBase):
         super().run(tmp, task_vars)
         arguments = self._task.args
         node = NodeIdentity(**arguments["node"] | {"extra_sans": tuple(arguments["node"]["extra_sans"])})
-        own = node.layout == "cpkit" and "request" not in arguments
+        own = node.managed and "request" not in arguments
         if own and uses_kubelets_as_administrator(arguments["held"]):
             refusal = self._bind_api_servers(task_vars)
             if refusal and arguments.get("signed") is not None:
@@ -97,6 +97,6 @@ def _files(node: NodeIdentity, arguments: dict[str, Any]) -> tuple[NodeFile, ...
         return node_files(node, Authorities.from_files(arguments["authorities"]), held)
     renew = arguments["renew"]
     renewal = Renewal(renew["everything"], frozenset(renew["only"]), renew["days"] or None, renew["target"])
-    if node.layout == "kubeadm":
+    if not node.managed:
         return renewed_files(node, arguments["authorities"], held, renewal)
     return leaf_files(node, Authorities.from_files(arguments["authorities"]), held, renewal)

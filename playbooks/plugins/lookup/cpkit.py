@@ -61,6 +61,7 @@ from ansible.plugins.lookup import LookupBase
 
 from cpkit.binaries.fetch import image_targets, runtime_targets
 from cpkit.errors import CpkitError
+from cpkit.layout.catalog import find_layout
 from cpkit.pki.authorities import Authorities
 from cpkit.pki.csr import request_paths
 from cpkit.pki.kubeadm import kubeadm_paths
@@ -117,7 +118,7 @@ class LookupModule(LookupBase):
         return lock_owner()
 
     def _pki_paths(self) -> list[str]:
-        return [*(kubeadm_paths() if self.get_option("layout") == "kubeadm" else held_paths())]
+        return [*(held_paths() if find_layout(self.get_option("layout")).managed else kubeadm_paths())]
 
     def _request_paths(self) -> list[str]:
         return [*held_paths(), *request_paths()]

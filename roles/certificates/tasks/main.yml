@@ -28,9 +28,9 @@
   register: certificates__restarted
   # An unfinished restore blocks the services from starting, and starts them itself later.
   failed_when: certificates__restarted is failed and 'Assertion failed' not in certificates__restarted.msg | default('')
-  loop: "{{ certificates__renewed.expired | difference([] if cluster_pod_network == 'flannel' else ['flannel']) }}"
+  loop: "{{ certificates__renewed.expired + (cluster__network.units if 'kubelet' in certificates__renewed.expired else []) }}"
 
 - name: Restart kubeadm controllers to load their certificates
   cpkit_static_pods:
     stranded: "{{ certificates__renewed.expired | length > 0 }}"
-  when: cluster_layout == 'kubeadm' and inventory_hostname in groups['control_plane']
+  when: cluster__layout.static_pods and inventory_hostname in groups['control_plane']

@@ -3,10 +3,10 @@ etcd__pki: /etc/kubernetes/pki/etcd
 etcd__args:
   name: "{{ inventory_hostname }}"
   data-dir: "{{ etcd_data_dir }}"
-  listen-client-urls: "https://{{ node_address }}:2379,https://127.0.0.1:2379"
-  advertise-client-urls: "https://{{ node_address }}:2379"
-  listen-peer-urls: "https://{{ node_address }}:2380"
-  initial-advertise-peer-urls: "https://{{ node_address }}:2380"
+  listen-client-urls: "https://{{ node_address | cpkit_host_port(2379) }},https://127.0.0.1:2379"
+  advertise-client-urls: "https://{{ node_address | cpkit_host_port(2379) }}"
+  listen-peer-urls: "https://{{ node_address | cpkit_host_port(2380) }}"
+  initial-advertise-peer-urls: "https://{{ node_address | cpkit_host_port(2380) }}"
   listen-metrics-urls: http://127.0.0.1:2381
   cert-file: "{{ etcd__pki }}/server.crt"
   key-file: "{{ etcd__pki }}/server.key"

@@ -9,7 +9,7 @@
     data_dir: "{{ etcd_restore_data_dir }}"
     member: "{{ etcd_restore__member }}"
     layout: "{{ cluster_layout }}"
-    etcdutl: "/opt/cpkit/etcd/{{ cluster__etcd if cluster_layout == 'kubeadm' else 'current' }}/etcdutl"
+    etcdutl: "/opt/cpkit/etcd/{{ 'current' if cluster__layout.managed else cluster__etcd }}/etcdutl"
     ready_url: >-
-      https://{{ node_address if cluster_layout == 'kubeadm' else '127.0.0.1' }}:{{
-      kube_apiserver_extra_args['secure-port'] | default('6443', true) }}/readyz
+      https://{{ ('127.0.0.1' if cluster__layout.managed else node_address)
+      | cpkit_host_port(kube_apiserver_extra_args['secure-port'] | default('6443', true)) }}/readyz

@@ -18,7 +18,7 @@
     etcd: "{{ cluster__etcd }}"
     only: [etcdutl]
     select: []
-  when: cluster_layout == 'kubeadm'
+  when: not cluster__layout.managed
 
 - name: Copy the snapshot to all nodes
   cpkit_snapshot:

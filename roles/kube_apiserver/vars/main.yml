@@ -2,7 +2,7 @@
 kube_apiserver__pki: /etc/kubernetes/pki
 kube_apiserver__authentication: /etc/kubernetes/authentication.yaml
 kube_apiserver__earlier_keys: /etc/kubernetes/earlier-sa.pub
-kube_apiserver__endpoint: "https://{{ cluster__endpoint_host }}:{{ cluster__endpoint_port }}/readyz"
+kube_apiserver__endpoint: "https://{{ cluster__endpoint }}/readyz"
 kube_apiserver__patience: 5 # seconds to wait for a response through the endpoint
 kube_apiserver__args:
   advertise-address: "{{ node_address }}"

@@ -1,7 +1,7 @@
 ---
 - name: Refuse a control plane that another tool manages
   ansible.builtin.assert:
-    that: cluster_layout == 'cpkit' or lock_kubeadm and cluster_layout == 'kubeadm'
+    that: cluster__layout.managed or lock_kubeadm and not cluster__layout.read_only
     fail_msg: >-
       {{ cluster_layout }} runs the control plane of {{ cluster_name }}, and this playbook works only where cpkit does.
       Use {{ cluster_layout }}

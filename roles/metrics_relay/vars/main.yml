@@ -5,11 +5,11 @@ metrics_relay__settings:
   address: "{{ node_address }}"
   port: 10280
   pki: /etc/kubernetes/pki
-  api: "https://{{ cluster__endpoint_host }}:{{ cluster__endpoint_port }}"
+  api: "https://{{ cluster__endpoint }}"
   sources: "{{ metrics_relay__of_nodes | combine(metrics_relay__of_control_plane if metrics_relay__control_plane else {}) }}"
   balancers: >-
     {{ dict(metrics_relay__balancers | zip(metrics_relay__balancers | map('extract', hostvars, 'node_address')
-                                           | map('regex_replace', '^(.+)$', 'https://\1:8405'))) }}
+                                           | map('cpkit_host_port', 8405) | map('regex_replace', '^', 'https://'))) }}
 metrics_relay__of_nodes:
   kube-proxy: http://127.0.0.1:10249
 metrics_relay__of_control_plane:

@@ -14,7 +14,7 @@
     unit: cpkit-pod-guard.service
     start: "{{ cluster__start }}"
     on_change: restart # its rules stay loaded
-  when: cluster_pod_network == 'flannel'
+  when: cluster__network.pod_guard
 
 - name: Install and start flannel
   cpkit_files:
@@ -30,4 +30,4 @@
     start: "{{ cluster__start }}"
     on_change: "{{ cluster__on_change }}"
     keep: "{{ cluster__keep }}"
-  when: cluster_pod_network == 'flannel'
+  when: "'flannel' in cluster__network.units"

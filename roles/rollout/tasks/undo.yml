@@ -7,7 +7,7 @@
 # This node's own member may be the one that is down.
 - name: Read the etcd cluster version from every member
   ansible.builtin.uri:
-    url: "https://{{ hostvars[item].node_address }}:2379/version"
+    url: "https://{{ hostvars[item].node_address | cpkit_host_port(2379) }}/version"
     ca_path: /etc/kubernetes/pki/etcd/ca.crt
     client_cert: /etc/kubernetes/pki/etcd/healthcheck-client.crt
     client_key: /etc/kubernetes/pki/etcd/healthcheck-client.key
@@ -27,4 +27,4 @@
 
 - name: Restart kubeadm controllers to load the restored files
   cpkit_static_pods:
-  when: cluster_layout == 'kubeadm'
+  when: cluster__layout.static_pods

@@ -1,16 +1,12 @@
-"""What to do about findings, by who runs the control plane."""
+"""Hints for fixing health findings, with one class for each way to run a control plane."""
 
 from shlex import quote
 
-from cpkit.etcd.client import MemberRow
-from cpkit.layout.paths import KUBELET_PKI
-from cpkit.pki.authorities import PKI
-from cpkit.snapshot.manifests import MANIFESTS
-from cpkit.snapshot.model import Snapshot
+from cpkit.layout.paths import KUBELET_PKI, MANIFESTS, PKI
 
 
 class Remedies:
-    """Where cpkit does, with services of systemd."""
+    """Remedies for a control plane that cpkit runs as systemd services."""
 
     install = "Run cpkit bootstrap."
     same_files = "Run cpkit bootstrap to install the same files on every node."
@@ -40,11 +36,11 @@ class Remedies:
         return "Renew it without a restart: cpkit rotate-certs"
 
     def issue(self, certificate: str) -> str:
-        """What replaces a certificate that is missing or wrong."""
+        """Return how to replace a missing or invalid certificate."""
         return self.renew(certificate)
 
     def recover(self, _certificate: str) -> str:
-        """What replaces a certificate that has expired."""
+        """Return how to replace an expired certificate."""
         return "Renew it now: cpkit rotate-certs. If the cluster is down: cpkit rotate-certs --recover-expired"
 
     def replace_ca(self) -> str:
@@ -53,8 +49,8 @@ class Remedies:
     def add(self, node: str) -> str:
         return f"cpkit node add {node}"
 
-    def remove(self, member: MemberRow, _leader: str) -> str:
-        return f"cpkit node remove {quote(member.name or member.id)}"
+    def remove(self, name: str, member_id: str, _leader: str) -> str:
+        return f"cpkit node remove {quote(name or member_id)}"
 
     def replace(self, node: str, *, abandon_data: bool = False) -> str:
         return f"cpkit node replace {node}{' --abandon-data' if abandon_data else ''}"
@@ -71,7 +67,7 @@ ETCDCTL = (
 
 
 class KubeadmRemedies(Remedies):
-    """Where kubeadm does, with static Pods. Each remedy is another one."""
+    """Remedies for a control plane that kubeadm runs as static Pods."""
 
     install = f"Restore its static Pod manifest in {MANIFESTS}."
     same_files = "Copy the correct files from another node."
@@ -116,15 +112,15 @@ class KubeadmRemedies(Remedies):
     def add(self, node: str) -> str:
         return f"on {node}, kubeadm reset, and then kubeadm join --control-plane"
 
-    def remove(self, member: MemberRow, leader: str) -> str:
-        return f"kubectl --namespace kube-system exec etcd-{leader} -- {ETCDCTL} member remove {member.id}"
+    def remove(self, _name: str, member_id: str, leader: str) -> str:
+        return f"kubectl --namespace kube-system exec etcd-{leader} -- {ETCDCTL} member remove {member_id}"
 
-    def replace(self, node: str, *, abandon_data: bool = False) -> str:  # noqa: ARG002 - a reset always does
+    def replace(self, node: str, *, abandon_data: bool = False) -> str:  # noqa: ARG002 - kubeadm reset always deletes the data
         return self.add(node)
 
 
 class KubesprayRemedies(KubeadmRemedies):
-    """Where kubespray does, whose next run would undo what is changed by hand. Its etcd is a service."""
+    """Remedies for Kubespray, whose next run would undo manual changes. etcd is a systemd service."""
 
     install = same_flags = label = "Run Kubespray's cluster.yml."
     quota = "Kubespray's etcd_quota_backend_bytes"
@@ -155,12 +151,12 @@ class KubesprayRemedies(KubeadmRemedies):
     def add(self, node: str) -> str:
         return f"Kubespray's remove-node.yml with node={node}, and then its cluster.yml"
 
-    def remove(self, member: MemberRow, leader: str) -> str:
-        return f"on {leader}, etcdctl.sh member remove {member.id}"
+    def remove(self, _name: str, member_id: str, leader: str) -> str:
+        return f"on {leader}, etcdctl.sh member remove {member_id}"
 
 
 class ExternalEtcdRemedies(KubeadmRemedies):
-    """Where kubeadm runs the control plane, and something unknown runs etcd."""
+    """Remedies for a kubeadm control plane with an external etcd that cpkit knows nothing about."""
 
     quota = "etcd's --quota-backend-bytes"
     odd_members = "See: etcdctl member --help"
@@ -184,14 +180,5 @@ class ExternalEtcdRemedies(KubeadmRemedies):
     def add(self, node: str) -> str:
         return f"etcdctl member add {node} (see the etcd documentation), or correct cluster_external_etcd"
 
-    def remove(self, member: MemberRow, _leader: str) -> str:
-        return f"etcdctl member remove {member.id}. If it is a new member, add it to cluster_external_etcd"
-
-
-REMEDIES = {"cpkit": Remedies(), "kubeadm": KubeadmRemedies(), "kubespray": KubesprayRemedies()}
-
-
-def remedies(snapshot: Snapshot) -> Remedies:
-    if snapshot.plan.external_etcd and snapshot.plan.layout == "kubeadm":
-        return ExternalEtcdRemedies()
-    return REMEDIES[snapshot.plan.layout]
+    def remove(self, _name: str, member_id: str, _leader: str) -> str:
+        return f"etcdctl member remove {member_id}. If it is a new member, add it to cluster_external_etcd"
