@@ -1,4 +1,4 @@
-"""Probe the API while something changes, and report failed requests."""
+"""Probe the Kubernetes API during a change, and report failed requests."""
 
 import http.client
 import ssl
@@ -12,19 +12,19 @@ from statistics import median
 from cpkit.inventory.cluster import Endpoint
 from cpkit.text import plural
 
-INTERVAL = 0.25  # seconds between two requests to the endpoint; each on a new connection costs it 2 ms
-NODE_INTERVAL = 1.0  # the same for each node
+INTERVAL = 0.25  # seconds between requests to the endpoint; a new connection costs the API server 2 ms
+NODE_INTERVAL = 1.0  # seconds between requests to each node
 TIMEOUT = 5.0
 RETRY_DELAY = 0.05
-# Every API server and controller renews its lease there, so a watch that is silent for long is dead.
+# Every API server and controller renews a Lease in this namespace, so a watch that stays silent is dead.
 WATCHED = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases?watch=1"
 SILENCE_TIMEOUT = 15.0
-LARGEST_PIECE = 1 << 16  # bytes that are held of an answer; a Lease has a hundredth
+LARGEST_PIECE = 1 << 16  # bytes of a response held at a time; about 100 times the size of a Lease
 
 
 @dataclass(frozen=True)
 class Series:
-    """Requests by the second; latencies are in milliseconds, and None where nothing was answered."""
+    """Per-second request statistics. Latencies are in milliseconds, and None for seconds without a response."""
 
     began: float  # seconds since the epoch
     requests: tuple[int, ...] = ()
@@ -36,30 +36,30 @@ class Series:
 
 @dataclass(frozen=True)
 class Requests:
-    """Requests to /livez, which a server that is shutting down still answers."""
+    """Results of requests to /livez, which an API server still serves while it shuts down."""
 
     requests: int = 0
     failed: int = 0
-    away: int = 0  # failed as well, but while the node was being restarted on purpose
+    away: int = 0  # failures during a planned restart of the node, which `failed` excludes
     longest_gap: float = 0.0  # seconds from the last success before a failure to the first one after it
     reopened: int = 0  # connections that the server had closed while they were idle
 
 
 @dataclass(frozen=True)
 class Followed:
-    """A watch of a resource: how often it ended, and for how long there was none."""
+    """Results of a watch: how often it was closed, and the longest time without one."""
 
     events: int
     cut: int
-    failed: int  # attempts that did not bring it back
+    failed: int  # failed attempts to reestablish it
     longest_gap: float
 
 
 @dataclass(frozen=True)
 class Availability(Requests):
-    """What clients saw of a server: with new connections, with one that is kept, and with a watch."""
+    """A server's availability to clients that use new connections, a persistent connection, and a watch."""
 
-    reached: bool = True  # a node that never answered may be unreachable from here
+    reached: bool = True  # False if it never responded, in which case it may just be unreachable from here
     series: Series | None = None
     kept: Requests = field(default_factory=Requests)
     followed: Followed | None = None
@@ -73,12 +73,12 @@ class Availability(Requests):
         )
         if self.followed is None:
             return text
-        again = f", for {self.followed.longest_gap:.2f} s at most" if self.followed.cut else ""
-        return f"{text}; a watch was closed {self.followed.cut} {plural('time', self.followed.cut)}{again}"
+        watch_gap = f", for at most {self.followed.longest_gap:.2f} s" if self.followed.cut else ""
+        return f"{text}; a watch was closed {self.followed.cut} {plural('time', self.followed.cut)}{watch_gap}"
 
 
 class Probe(threading.Thread):
-    """Request /livez over and over, on new connections or on one that is kept."""
+    """Requests /livez in a loop, on new connections or on a persistent one."""
 
     def __init__(
         self, server: Endpoint, context: ssl.SSLContext, stopped: threading.Event, interval: float, *, keep: bool
@@ -87,7 +87,7 @@ class Probe(threading.Thread):
         self._connection = http.client.HTTPSConnection(server.host, server.port, timeout=TIMEOUT, context=context)
         self._stopped, self._interval, self._keep = stopped, interval, keep
         self._began = time.time()
-        self._samples: list[tuple[float, float | None, bool]] = []  # when, latency if answered, restarted on purpose
+        self._samples: list[tuple[float, float | None, bool]] = []  # time, latency or None, during a planned restart
         self._failed = self._reopened = 0
         self._longest_gap = 0.0
         self.restarting = False
@@ -97,14 +97,14 @@ class Probe(threading.Thread):
         failing = False
         while not self._stopped.is_set():
             began, restarting = time.monotonic(), self.restarting
-            works = self._request()
+            succeeded = self._request()
             now, restarting = time.monotonic(), restarting or self.restarting
-            self._samples.append((now - first, now - began if works else None, restarting))
-            self._failed += not works and not restarting
-            if failing or not works:
+            self._samples.append((now - first, now - began if succeeded else None, restarting))
+            self._failed += not succeeded and not restarting
+            if failing or not succeeded:
                 self._longest_gap = max(self._longest_gap, now - last_success)
-            failing = not works
-            last_success = now if works else last_success
+            failing = not succeeded
+            last_success = now if succeeded else last_success
             self._stopped.wait(max(0.0, self._interval - (now - began)))
         self._connection.close()
 
@@ -114,19 +114,19 @@ class Probe(threading.Thread):
         reused = self._connection.sock is not None
         if self._is_alive():
             return True
-        # A server may close an idle connection; like every client, retry on a new one.
+        # A server may close an idle connection. Retry on a new one, as real clients do.
         self._reopened += reused
         return reused and self._is_alive()
 
     def _is_alive(self) -> bool:
         try:
             self._connection.request("GET", "/livez")
-            answer = self._connection.getresponse()
-            answer.read(LARGEST_PIECE)
+            response = self._connection.getresponse()
+            response.read(LARGEST_PIECE)
         except (OSError, http.client.HTTPException):
             self._connection.close()
             return False
-        return answer.status == HTTPStatus.OK
+        return response.status == HTTPStatus.OK
 
     def result(self) -> Requests:
         away = sum(latency is None and restarting for _, latency, restarting in self._samples)
@@ -137,24 +137,24 @@ class Probe(threading.Thread):
         for at, latency, restarting in self._samples:
             seconds += [[] for _ in range(int(at) + 1 - len(seconds))]
             seconds[-1].append((latency, restarting))
-        answered = [[latency * 1000 for latency, _ in each if latency is not None] for each in seconds]
+        answered = [[latency * 1000 for latency, _ in second if latency is not None] for second in seconds]
         return Series(
             round(self._began, 3),
-            requests=tuple(len(each) for each in seconds),
-            failed=tuple(each.count((None, False)) for each in seconds),
-            away=tuple(each.count((None, True)) for each in seconds),
-            median=tuple(round(median(each), 1) if each else None for each in answered),
-            slowest=tuple(round(max(each), 1) if each else None for each in answered),
+            requests=tuple(len(second) for second in seconds),
+            failed=tuple(second.count((None, False)) for second in seconds),
+            away=tuple(second.count((None, True)) for second in seconds),
+            median=tuple(round(median(latencies), 1) if latencies else None for latencies in answered),
+            slowest=tuple(round(max(latencies), 1) if latencies else None for latencies in answered),
         )
 
 
 class Follower(threading.Thread):
-    """Watch a resource, as controllers do, and start again whenever the watch ends."""
+    """Watches a resource as controllers do, and reconnects whenever the watch ends."""
 
     def __init__(self, server: Endpoint, context: ssl.SSLContext, stopped: threading.Event) -> None:
         super().__init__(name=f"watch of {server}", daemon=True)
         self._server, self._context, self._stopped = server, context, stopped
-        self._lost: float | None = None  # when the last watch ended, until there is another
+        self._lost: float | None = None  # when the last watch ended; None while a watch is open
         self._events = self._cut = self._failed = 0
         self._longest_gap = 0.0
 
@@ -166,14 +166,14 @@ class Follower(threading.Thread):
             following = False
             try:
                 connection.request("GET", WATCHED)
-                answer = connection.getresponse()
-                if answer.status == HTTPStatus.TOO_MANY_REQUESTS:  # the server is shutting down, and says so
+                response = connection.getresponse()
+                if response.status == HTTPStatus.TOO_MANY_REQUESTS:  # the server is shutting down
                     self._stopped.wait(1.0)
                     continue
-                following = answer.status == HTTPStatus.OK
+                following = response.status == HTTPStatus.OK
                 if following:
                     self._longest_gap, self._lost = self._gap(), None
-                while following and answer.readline(LARGEST_PIECE):
+                while following and response.readline(LARGEST_PIECE):
                     self._events += 1
             except (OSError, http.client.HTTPException):
                 pass
@@ -195,7 +195,7 @@ class Follower(threading.Thread):
 
 
 class _Server:
-    """Everything that probes one server."""
+    """The probes and the watch for one server."""
 
     def __init__(
         self,
@@ -222,7 +222,7 @@ class _Server:
 
 
 class Monitor:
-    """Probe the endpoint and API servers until `stop`; with an administrator's credentials, follow a watch, too."""
+    """Probes the endpoint and the API servers until `stop`. With admin credentials, it also keeps a watch open."""
 
     def __init__(
         self,
@@ -235,8 +235,8 @@ class Monitor:
         self._stopped = threading.Event()
         self._endpoint = _Server(endpoint, context, administrator, self._stopped, INTERVAL)
         self._nodes = {
-            name: _Server(each, context, administrator, self._stopped, NODE_INTERVAL)
-            for name, each in (nodes or {}).items()
+            name: _Server(server, context, administrator, self._stopped, NODE_INTERVAL)
+            for name, server in (nodes or {}).items()
         }
 
     def start(self) -> "Monitor":
@@ -247,7 +247,7 @@ class Monitor:
         return self
 
     def restarting(self, node: str) -> None:
-        """Note that this node, and no other, is being restarted on purpose; "" for none."""
+        """Mark the one node that is undergoing a planned restart, or "" for none."""
         for name, server in self._nodes.items():
             server.new.restarting = server.kept.restarting = name == node
 
