@@ -27,7 +27,7 @@ from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, visible
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.kube import check_kubeconfig_path, monitor_api, write_kubeconfig
 from cpkit.pki.authorities import CLUSTER_CA, ETCD_CA, FRONT_PROXY_CA
-from cpkit.pki.csr import REQUESTS, SignedLeaf, find_faults, fingerprint, request_fault, request_path
+from cpkit.pki.csr import REQUESTS, SignedLeaf, find_problems, fingerprint, request_path, request_problem
 from cpkit.pki.leaves import LEAF_NAMES, Leaf, leaf_path, leaves_of
 from cpkit.runs.run import Confirm, Listener
 from cpkit.snapshot.collect import collect
@@ -136,7 +136,7 @@ def _pem(content: bytes) -> str:
 def write_folder(path: Path, waiting: Mapping[str, PendingRequests], leaves: Mapping[Place, Leaf]) -> None:
     """Write the requests, and instructions for whoever signs them; refuse a request that cpkit has not made."""
     for (node, name), wanted in leaves.items():
-        if fault := request_fault(waiting[node].requests.get(name, ""), wanted):
+        if fault := request_problem(waiting[node].requests.get(name, ""), wanted):
             text = f"its request for {name} {fault}"
             hint = "Somebody has changed it there, so look into that machine. No request was written."
             raise Refused(text, node=node, hint=hint)
@@ -210,7 +210,7 @@ def check_certificates(
         if place in pending:
             found.setdefault(node, {})[leaf] = pem
             trusted = waiting[node].trusted[leaves[place].authority]
-            faults = find_faults(SignedLeaf(pem, waiting[node].requests[leaf], leaves[place], trusted))
+            faults = find_problems(SignedLeaf(pem, waiting[node].requests[leaf], leaves[place], trusted))
         elif not _is_in_use(snapshot.nodes[node], leaf, pem):
             faults = ["has no request, and is not in use"]
         problems += [f"{file_name(place, 'crt')}: {fault}" for fault in faults]

@@ -1,4 +1,4 @@
-"""The CAs of a cluster."""
+"""A cluster's CAs and the other secrets that its control-plane nodes share."""
 
 import re
 from collections.abc import Mapping
@@ -25,13 +25,13 @@ CLUSTER_CA = (f"{PKI}/ca.crt", f"{PKI}/ca.key")
 ETCD_CA = (f"{PKI}/etcd/ca.crt", f"{PKI}/etcd/ca.key")
 FRONT_PROXY_CA = (f"{PKI}/front-proxy-ca.crt", f"{PKI}/front-proxy-ca.key")
 AUTHORITIES = (CLUSTER_CA[0], FRONT_PROXY_CA[0], ETCD_CA[0])
-CA_KEYS = (CLUSTER_CA[1], ETCD_CA[1], FRONT_PROXY_CA[1])  # they may be kept elsewhere
+CA_KEYS = (CLUSTER_CA[1], ETCD_CA[1], FRONT_PROXY_CA[1])  # absent from the nodes with an external CA
 SERVICE_ACCOUNT_KEY = f"{PKI}/sa.key"
 SERVICE_ACCOUNT_PUBLIC = f"{PKI}/sa.pub"
-BACKUP_KEY = f"{PKI}/backup.key"  # signs backups; clusters of earlier versions get one with their next change
-# kube-controller-manager needs the one certificate that signs; ca.crt holds all that are trusted.
+BACKUP_KEY = f"{PKI}/backup.key"  # signs backups; clusters from earlier releases get one with their next change
+# kube-controller-manager needs a file with only the signing certificate, while ca.crt holds every trusted one.
 SIGNING = f"{PKI}/ca-signing.pem"
-# What all control-plane nodes share.
+# The files that are identical on all control-plane nodes.
 SHARED_FILES = (*CLUSTER_CA, *ETCD_CA, *FRONT_PROXY_CA, SERVICE_ACCOUNT_KEY, ENCRYPTION)
 
 PUBLIC = re.compile(r"-----BEGIN PUBLIC KEY-----.+?-----END PUBLIC KEY-----\n", re.DOTALL)
@@ -41,7 +41,7 @@ Held = Mapping[str, str]  # path on a node -> content
 
 @cache
 def ca_file_of(path: str) -> str:
-    """The CA file that a certificate at this path must be signed by."""
+    """Return the path of the CA that must have signed the certificate at `path`."""
     if path in AUTHORITIES:
         return path
     if path.startswith(f"{PKI}/etcd/") or path.endswith("/apiserver-etcd-client.crt"):
@@ -51,18 +51,18 @@ def ca_file_of(path: str) -> str:
 
 @dataclass(frozen=True)
 class Authorities:
-    """The shared secrets of a cluster, in memory."""
+    """A cluster's shared secrets, held in memory."""
 
     cluster: Authority
     etcd: Authority
     front_proxy: Authority
     service_account: PrivateKey
     encryption: str  # the EncryptionConfiguration, as YAML
-    also_verifies: tuple[str, ...] = ()  # other public keys, as PEM, whose tokens are valid
-    signing: str = field(default="", repr=False)  # the key that signs backups, as PEM
+    also_verifies: tuple[str, ...] = ()  # additional PEM public keys whose service account tokens are valid
+    signing: str = field(default="", repr=False)  # the PEM key that signs backups
 
     def files(self) -> dict[str, str]:
-        """Path on a node -> content."""
+        """Return the contents of the shared files, keyed by their path on a node."""
         files: dict[str, str] = {}
         for paths, ca in ((CLUSTER_CA, self.cluster), (ETCD_CA, self.etcd), (FRONT_PROXY_CA, self.front_proxy)):
             files |= dict(zip(paths, (ca.bundle_pem, ca.key_pem), strict=True))
@@ -73,7 +73,7 @@ class Authorities:
 
     @classmethod
     def from_files(cls, held: Held) -> "Authorities":
-        """Read the shared files; ValueError if one is broken or does not match its key."""
+        """Parse the shared files; raise ValueError if one is invalid or does not match its key."""
 
         def read(paths: tuple[str, str]) -> Authority:
             try:
@@ -89,7 +89,7 @@ class Authorities:
 
 
 def require_matching_keys(held: Held) -> None:
-    """ValueError if a CA or key is broken or does not match; CAs whose keys are kept elsewhere cannot be checked."""
+    """Raise ValueError if a CA or key is invalid or mismatched. An external CA has no key here, and is not checked."""
     if all(held.get(path) for path in SHARED_FILES):
         Authorities.from_files(held)
 
@@ -106,10 +106,10 @@ def new_authorities(*, key_type: str, ca_days: int) -> Authorities:
 
 
 def adopt_authorities(nodes: Mapping[str, Held], *, started: bool) -> Authorities | None:
-    """Use the CAs that nodes already have. None if a new cluster may be given new ones.
+    """Return the CAs that the nodes already have, or None if the cluster is new and may get new ones.
 
-    Nodes with different CAs are refused, as they belong to different clusters. An incomplete set is replaced only while
-    no etcd has ever `started`.
+    Nodes with different CAs are refused, because they belong to different clusters. An incomplete set of files is
+    replaced only if no etcd member has ever `started`.
     """
     complete = {name: held for name, held in sorted(nodes.items()) if all(held.get(path) for path in SHARED_FILES)}
     if not complete:
@@ -118,16 +118,16 @@ def adopt_authorities(nodes: Mapping[str, Held], *, started: bool) -> Authoritie
         return None
     source, reference = next(iter(complete.items()))
     signing = next((held[BACKUP_KEY] for _, held in sorted(nodes.items()) if _can_sign(held.get(BACKUP_KEY, ""))), "")
-    # Nodes that are given one in different runs, as by --only, get the same.
+    # Derive a missing backup key, so that nodes that receive it in separate runs (with --only) get the same one.
     reference = {**reference, BACKUP_KEY: signing or new_signing_key(reference[SERVICE_ACCOUNT_KEY])}
     for name, held in sorted(nodes.items()):
         for path in SHARED_FILES:
             if held.get(path) and held[path] != reference[path]:
                 raise Refused(
                     f"{name} and {source} have different {path}",
-                    hint="They belong to different clusters, or one was edited. Correct the address of the wrong node "
-                    "or its file, then run the same command again. If cpkit health shows an unfinished rotation of CAs "
-                    "or of the encryption key, finish that instead.",
+                    hint="The nodes belong to different clusters, or the file was edited. Correct the node's address "
+                    "or the file, then run the same command again. If `cpkit health` shows an unfinished CA or "
+                    "encryption key rotation, finish that instead.",
                 )
     try:
         return Authorities.from_files(reference)
@@ -136,7 +136,7 @@ def adopt_authorities(nodes: Mapping[str, Held], *, started: bool) -> Authoritie
 
 
 def _can_sign(key: str) -> bool:
-    """Whether a node has a whole key for backups; a damaged one is replaced."""
+    """Return whether a backup signing key is valid. A damaged one is replaced."""
     try:
         return bool(signing_key_from_pem(key))
     except ValueError:
@@ -154,23 +154,23 @@ def _refuse_incomplete(nodes: Mapping[str, Held]) -> None:
 
 
 def refuse_lost_etcd_data(held: Mapping[str, bool], *, established: bool) -> None:
-    """Refuse to start an empty member in a cluster that has run before.
+    """Refuse to start an empty etcd member in an existing cluster.
 
-    A member that lost its data has forgotten what it voted for, so it could cost the cluster its writes. `established`:
-    an API server was set up on a node, which happens only after etcd has run on all of them.
+    A member that lost its data has forgotten its votes, which can lose committed writes. `established` means that an
+    API server was set up on some node, which happens only after etcd has run on all of them.
     """
-    lost = sorted(name for name, has in held.items() if not has)
+    lost = sorted(name for name, has_data in held.items() if not has_data)
     if not established or not lost:
         return
     if len(lost) == len(held):
         raise Refused(
             "the cluster exists, but all of its nodes have lost their etcd data",
-            hint="Are their disks mounted? Put the data back, or restore a backup: cpkit restore etcd",
+            hint="Check that their disks are mounted. If the data is lost, restore a backup: cpkit restore etcd",
         )
     others = f" (and {', '.join(lost[1:])})" if lost[1:] else ""
     raise Refused(
         f"the cluster exists, but this node has lost its etcd data{others}",
         node=lost[0],
-        hint="Is its disk mounted? An empty member could cost the cluster its data, so none is started.\n"
-        f"  If the data is lost for good, replace the node: cpkit node replace {lost[0]}",
+        hint="Check that its disk is mounted. cpkit does not start an empty member, because that can lose data.\n"
+        f"  If the data is permanently lost, replace the node: cpkit node replace {lost[0]}",
     )

@@ -1,4 +1,4 @@
-"""Old and new CAs in each stage of a rotation."""
+"""The old and new CAs at each stage of a CA rotation."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -23,7 +23,7 @@ Stage = Literal["trust", "issue", "distrust"]
 Generation = Literal["old", "new"]
 STAGES: tuple[Stage, ...] = ("trust", "issue", "distrust")
 ROTATION = "/var/lib/cpkit/rotation"
-# The file that is trusted, and the key that signs.
+# Name -> the file that clients trust, and the signing key.
 FILES: Mapping[Name, tuple[str, str]] = {
     "cluster": CLUSTER_CA,
     "etcd": ETCD_CA,
@@ -32,23 +32,23 @@ FILES: Mapping[Name, tuple[str, str]] = {
 }
 CA_NAMES: tuple[Name, ...] = tuple(FILES)
 WORDS: Mapping[Name, str] = {
-    "cluster": "the cluster's CA",
-    "etcd": "etcd's CA",
+    "cluster": "the cluster CA",
+    "etcd": "the etcd CA",
     "front_proxy": "the front-proxy CA",
-    "service_account": "the service-account key",
+    "service_account": "the service account key",
 }
 
 
 @dataclass(frozen=True)
 class CaSuccession:
-    """The CAs before and after a rotation. Those that are not replaced are the same in both."""
+    """The CAs before and after a rotation. CAs that are not rotated are the same in both."""
 
     names: tuple[Name, ...]
     old: Authorities
     new: Authorities
 
     def at(self, stage: Stage) -> Authorities:
-        """What a node has at the end of a stage: the CA that signs, and all that are trusted."""
+        """Return the signing CAs and the trusted CAs that a node has at the end of a stage."""
         result = self.old if stage == "trust" else self.new
         for name in self.names:
             if name == "service_account":
@@ -69,10 +69,10 @@ class CaSuccession:
         return result
 
     def files(self, stage: Stage) -> dict[str, str]:
-        """What a stage writes: the CAs at its end, and copies of the old and new ones to resume from."""
+        """Return the files that a stage writes: its CAs, and copies of the old and new ones for resuming."""
         files, old, new = self.at(stage).files(), self.old.files(), self.new.files()
         paths = [path for name in self.names for path in FILES[name]]
-        copies = {kept_path(path, each): held[path] for each, held in (("old", old), ("new", new)) for path in paths}
+        copies = {kept_path(path, age): held[path] for age, held in (("old", old), ("new", new)) for path in paths}
         return copies | {path: files[path] for path in paths}
 
     @property
@@ -81,7 +81,7 @@ class CaSuccession:
 
 
 def kept_path(path: str, generation: str) -> str:
-    """Where a node keeps the copy of an old or new CA file during a rotation."""
+    """Return where a node keeps its copy of an old or new CA file during a rotation."""
     return f"{ROTATION}/{generation}{path.removeprefix(PKI)}"
 
 
@@ -94,30 +94,30 @@ def begin_ca_rotation(old: Authorities, names: tuple[Name, ...], *, key_type: st
         else:
             before = _ca(old, name)
             (common_name,) = (str(attribute.value) for attribute in before.certificate.subject)
-            made = new_authority(common_name, key_type=key_type, days=ca_days)
-            new = _with_ca(new, name, replace(made, also=(cross_sign(made.certificate, before),)))
+            ca = new_authority(common_name, key_type=key_type, days=ca_days)
+            new = _with_ca(new, name, replace(ca, also=(cross_sign(ca.certificate, before),)))
     return CaSuccession(names, old, new)
 
 
 def resume_ca_rotation(held: Held, names: tuple[Name, ...]) -> CaSuccession:
-    """Read old and new CAs from the copies on a node; KeyError or ValueError if they are incomplete."""
+    """Read the old and new CAs from a node's copies; raise KeyError or ValueError if they are incomplete."""
     paths = [path for name in names for path in FILES[name]]
     old, new = (
-        Authorities.from_files({**held, **{path: held[kept_path(path, each)] for path in paths}})
-        for each in ("old", "new")
+        Authorities.from_files({**held, **{path: held[kept_path(path, generation)] for path in paths}})
+        for generation in ("old", "new")
     )
     return CaSuccession(names, old, new)
 
 
 def option_names(names: tuple[Name, ...]) -> str:
-    """The options of `cpkit rotate-certs` that select these CAs."""
+    """Return the `cpkit rotate-certs` options that select these CAs."""
     cas = [name.replace("_", "-") for name in names if name != "service_account"]
     options = ["--ca all"] if len(cas) == len(FILES) - 1 else [f"--ca {name}" for name in cas]
     return " ".join([*options, *(["--service-account"] if "service_account" in names else [])])
 
 
 def fingerprint(authorities: Authorities, name: Name) -> str:
-    """The fingerprint of a CA or of the service-account key, as nodes report it."""
+    """Return the fingerprint of a CA or of the service account key, in the form that nodes report."""
     if name != "service_account":
         return _ca(authorities, name).certificate.fingerprint(hashes.SHA256()).hex()
     digest, public = hashes.Hash(hashes.SHA256()), authorities.service_account.public_key()
@@ -126,8 +126,8 @@ def fingerprint(authorities: Authorities, name: Name) -> str:
 
 
 def _ca(authorities: Authorities, name: Name) -> Authority:
-    found: Authority = getattr(authorities, name)
-    return found
+    ca: Authority = getattr(authorities, name)
+    return ca
 
 
 def _with_ca(authorities: Authorities, name: Name, ca: Authority) -> Authorities:

@@ -22,14 +22,14 @@ CLOCK_TOLERANCE = timedelta(days=1)  # a node's clock may be behind this machine
 
 
 def new_key(kind: str) -> PrivateKey:
-    """Generate a key: `ecdsa-p256`, `rsa-2048` and so on."""
+    """Generate a key of a type such as `ecdsa-p256` or `rsa-2048`."""
     if kind == "ecdsa-p256":
         return ec.generate_private_key(ec.SECP256R1())
     return rsa.generate_private_key(public_exponent=65537, key_size=int(kind.removeprefix("rsa-")))
 
 
 def new_signing_key(secret: str = "") -> str:
-    """Generate an Ed25519 key, as PEM; from a secret, always the same."""
+    """Generate an Ed25519 key in PEM format. With a secret, the key is derived from it deterministically."""
     form, plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     derive = HKDF(hashes.SHA256(), 32, salt=None, info=b"cpkit backup.key").derive
     seed = derive(secret.encode()) if secret else os.urandom(32)
@@ -38,7 +38,7 @@ def new_signing_key(secret: str = "") -> str:
 
 
 def key_to_pem(key: PrivateKey) -> str:
-    """Write the key in the traditional form, as kubeadm does."""
+    """Serialize a key in the traditional OpenSSL format, as kubeadm does."""
     form, plain = serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, form, plain).decode()
 
@@ -56,13 +56,13 @@ def key_from_pem(pem: str) -> PrivateKey:
 
 
 def signing_key_from_pem(pem: str) -> ed25519.Ed25519PrivateKey:
-    """The key that signs backups; ValueError if the text is anything else."""
+    """Parse a backup signing key; raise ValueError if the text is anything else."""
     try:
         key = serialization.load_pem_private_key(pem.encode(), password=None)
-    except (TypeError, UnsupportedAlgorithm) as error:  # it is encrypted, or of a kind that nobody knows
+    except (TypeError, UnsupportedAlgorithm) as error:  # the key is encrypted or of an unknown type
         raise ValueError(str(error)) from error
     if not isinstance(key, ed25519.Ed25519PrivateKey):
-        raise ValueError("a signing key is an Ed25519 key")  # noqa: TRY004 - the file's content is wrong
+        raise ValueError("a signing key must be an Ed25519 key")  # noqa: TRY004 - the file's content is wrong
     return key
 
 
@@ -71,7 +71,7 @@ def certificate_to_pem(certificate: Signable) -> str:
 
 
 def certificate_from_pem(pem: str) -> x509.Certificate | None:
-    """The first certificate of a text, or None."""
+    """Return the first certificate in PEM text, or None."""
     try:
         return x509.load_pem_x509_certificate(pem.encode())
     except ValueError:
@@ -79,7 +79,7 @@ def certificate_from_pem(pem: str) -> x509.Certificate | None:
 
 
 def load_pair(context: ssl.SSLContext, pem: str) -> None:
-    """Have a TLS context show a certificate. Its key is in memory alone, never in a file on disk."""
+    """Load a certificate and key into a TLS context without writing the key to disk."""
     file = os.memfd_create("pem", os.MFD_CLOEXEC)
     try:
         os.write(file, pem.encode())
@@ -90,9 +90,9 @@ def load_pair(context: ssl.SSLContext, pem: str) -> None:
 
 @dataclass(frozen=True)
 class Authority:
-    """A CA that can sign, and during a rotation the other certificates that its clients trust.
+    """A signing CA, plus the other certificates that its clients trust during a rotation.
 
-    Among these is its own certificate, cross-signed by the CA before it.
+    These include its own certificate, cross-signed by the previous CA.
     """
 
     certificate: x509.Certificate
@@ -105,7 +105,7 @@ class Authority:
 
     @property
     def bundle_pem(self) -> str:
-        """All certificates that are trusted. The first one signs."""
+        """All trusted certificates, starting with the signing one."""
         return "".join(map(certificate_to_pem, (self.certificate, *self.also)))
 
     @property
@@ -113,23 +113,23 @@ class Authority:
         return key_to_pem(self.key)
 
     def with_chain(self, leaf: x509.Certificate) -> str:
-        """The leaf, and behind it the cross-signed CA for clients that trust only the CA before."""
-        cross_signed = [each for each in self.also if each.public_key() == self.certificate.public_key()]
+        """Return the leaf followed by the cross-signed CA, for clients that trust only the previous CA."""
+        cross_signed = [other for other in self.also if other.public_key() == self.certificate.public_key()]
         return "".join(map(certificate_to_pem, (leaf, *cross_signed)))
 
     @classmethod
     def from_pem(cls, certificate: str, key: str) -> "Authority":
-        """Read a bundle and the key of its first certificate; ValueError if they do not match."""
+        """Parse a bundle and the key of its first certificate; raise ValueError if they do not match."""
         first, *others = x509.load_pem_x509_certificates(certificate.encode())
         authority = cls(first, key_from_pem(key), tuple(others))
         if authority.certificate.public_key() != authority.key.public_key():
-            raise ValueError("the private key does not belong to the certificate")
+            raise ValueError("the private key does not match the certificate")
         return authority
 
 
 @dataclass(frozen=True)
 class Profile:
-    """What a certificate says about its holder."""
+    """A certificate's subject, SANs and extended key usages."""
 
     common_name: str
     organization: str = ""
@@ -158,7 +158,7 @@ def new_authority(common_name: str, *, key_type: str, days: int) -> Authority:
 
 
 def cross_sign(certificate: x509.Certificate, by: Authority) -> x509.Certificate:
-    """Issue the certificate of a CA again, with the same subject and key, signed by another CA."""
+    """Reissue a CA's certificate with the same subject and key, signed by another CA."""
     begin, end = by.certificate.not_valid_before_utc, by.certificate.not_valid_after_utc
     end = min(certificate.not_valid_after_utc, end)
     builder = _builder(certificate.subject, by.certificate.subject, certificate.public_key(), begin, end)
@@ -175,9 +175,9 @@ def issue(
 
 
 def issue_again(authority: Authority, old: x509.Certificate, *, key: PrivateKey, days: int) -> x509.Certificate:
-    """Issue a leaf certificate with the subject and the extensions of another one."""
-    of_keys = x509.AuthorityKeyIdentifier | x509.SubjectKeyIdentifier
-    extensions = [(each.value, each.critical) for each in old.extensions if not isinstance(each.value, of_keys)]
+    """Issue a leaf certificate with the subject and extensions of an existing one."""
+    key_ids = x509.AuthorityKeyIdentifier | x509.SubjectKeyIdentifier
+    extensions = [(ext.value, ext.critical) for ext in old.extensions if not isinstance(ext.value, key_ids)]
     return _issue(authority, old.subject, extensions, key, days, datetime.now(UTC))
 
 
@@ -213,13 +213,13 @@ def _builder(
 def _issuer_key(authority: Authority) -> x509.AuthorityKeyIdentifier:
     try:
         identifier = authority.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
-    except x509.ExtensionNotFound:  # a CA of the user's own may have none
+    except x509.ExtensionNotFound:  # a user-provided CA may have none
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier.value)
 
 
 def leaf_extensions(profile: Profile) -> list[tuple[x509.ExtensionType, bool]]:
-    """The extensions of a leaf certificate or its request, and whether they are critical."""
+    """Return the extensions for a leaf certificate or its CSR, with their critical flags."""
     usages = [(profile.server, ExtendedKeyUsageOID.SERVER_AUTH), (profile.client, ExtendedKeyUsageOID.CLIENT_AUTH)]
     extensions: list[tuple[x509.ExtensionType, bool]] = [
         (key_usage(signs=False), True),
@@ -268,11 +268,11 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
 
 
 def misfit(certificate: x509.Certificate, profile: Profile, authority: Authority, key: PrivateKey) -> str:
-    """Why a leaf certificate has to be issued again; empty if it is valid for this CA, key and profile."""
+    """Return why a leaf certificate must be reissued, or "" if it is valid for this CA, key and profile."""
     if not is_issued_by(certificate, authority.certificate):
         return OTHER_CA
     if not certificate.not_valid_before_utc <= datetime.now(UTC) < certificate.not_valid_after_utc:
-        return "is not valid now"
+        return "is expired or not yet valid"
     if certificate.public_key() != key.public_key():
         return "does not match its key"
     return difference(profile_of(certificate), profile)
@@ -302,20 +302,20 @@ def sans_of(certificate: Signable) -> tuple[str, ...]:
 
 
 def difference(held: Profile, wanted: Profile) -> str:
-    """How a certificate differs from what it should say; empty if it does not."""
+    """Describe how a certificate differs from the wanted profile, or return "" if it does not."""
     if held.common_name != wanted.common_name:
-        return f"is for {held.common_name or 'nobody'}, not for {wanted.common_name}"
+        return f"has the common name {held.common_name or '(none)'} instead of {wanted.common_name}"
     if held.organization != wanted.organization:
-        return f"has the group {held.organization or 'none'} instead of {wanted.organization or 'none'}"
+        return f"has the group {held.organization or '(none)'} instead of {wanted.organization or '(none)'}"
     if missing := _only_in(wanted.sans, held.sans):
-        return f"does not name {', '.join(missing)}"
+        return f"lacks the SAN {', '.join(missing)}"
     if surplus := _only_in(held.sans, wanted.sans):
-        return f"names {', '.join(surplus)}, which the inventory does not"
+        return f"has the SAN {', '.join(surplus)}, which is not in the inventory"
     if held.roles != wanted.roles:
-        return f"is for use as {held.roles}, not as {wanted.roles}"
+        return f"has the key usage {held.roles or '(none)'} instead of {wanted.roles}"
     return ""
 
 
-def _only_in(one: Sequence[str], other: Sequence[str]) -> list[str]:
-    known = set(map(general_name, other))
-    return [str(name.value) for name in map(general_name, one) if name not in known]
+def _only_in(sans: Sequence[str], others: Sequence[str]) -> list[str]:
+    known = set(map(general_name, others))
+    return [str(name.value) for name in map(general_name, sans) if name not in known]

@@ -1,4 +1,4 @@
-"""Certificate requests for an external CA."""
+"""Create certificate signing requests (CSRs) for an external CA, and validate the certificates that it returns."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ REQUESTS = "/var/lib/cpkit/requests"
 
 
 def request_path(name: str, kind: str) -> str:
-    """Where a node keeps a request (`csr`) and the key that waits for its certificate (`key`)."""
+    """Return where a node keeps a CSR (`csr`) or its pending private key (`key`)."""
     return f"{REQUESTS}/{name}.{kind}"
 
 
@@ -36,7 +36,7 @@ def request_paths() -> tuple[str, ...]:
 
 
 def request_files(node: NodeIdentity, held: Held, names: Sequence[str]) -> tuple[NodeFile, ...]:
-    """A new key and request for each of these certificates. Requests that still fit are kept."""
+    """Return a key and a CSR for each named certificate. Existing CSRs that are still correct are kept."""
     files = []
     for leaf in leaves_of(node):
         if leaf.name not in names:
@@ -58,28 +58,28 @@ def request_files(node: NodeIdentity, held: Held, names: Sequence[str]) -> tuple
 def _is_current(request: str, key: str, leaf: Leaf) -> bool:
     try:
         own = x509.load_pem_x509_csr(request.encode()).public_key() == key_from_pem(key).public_key()
-        return own and not request_fault(request, leaf)
+        return own and not request_problem(request, leaf)
     except ValueError:
         return False
 
 
-def request_fault(request: str, leaf: Leaf) -> str:
-    """How a request is not the one that cpkit makes for a certificate; a CA may sign whatever it asks for."""
+def request_problem(request: str, leaf: Leaf) -> str:
+    """Describe how a CSR differs from the one that cpkit would create, since a CA may sign whatever it requests."""
     try:
         loaded = x509.load_pem_x509_csr(request.encode())
-        asked = _comparable((each.value, each.critical) for each in loaded.extensions)
+        asked = _comparable((extension.value, extension.critical) for extension in loaded.extensions)
         if different := difference(profile_of(loaded), leaf.profile):
             return different
     except ValueError:
-        return "is no request for a certificate"
+        return "is not a certificate signing request"
     if not loaded.is_signature_valid:
         return "is not signed with its own key"
     more = loaded.subject != subject_of(leaf.profile) or asked != _comparable(leaf_extensions(leaf.profile))
-    return f"asks for other rights, as {loaded.subject.rfc4514_string()}" if more else ""
+    return f"requests other privileges, with the subject {loaded.subject.rfc4514_string()}" if more else ""
 
 
 def _comparable(extensions: Iterable[tuple[x509.ExtensionType, bool]]) -> set[object]:
-    """Extensions without the order of the names in them."""
+    """Return extensions in a form that ignores the order of SANs."""
     return {
         (frozenset(value) if isinstance(value, x509.SubjectAlternativeName) else value, critical)
         for value, critical in extensions
@@ -87,14 +87,14 @@ def _comparable(extensions: Iterable[tuple[x509.ExtensionType, bool]]) -> set[ob
 
 
 def signed_files(node: NodeIdentity, held: Held, signed: Mapping[str, str]) -> tuple[NodeFile, ...]:
-    """Certificates with the keys that waited for them; KeyError or ValueError if a key is missing or another one."""
+    """Pair certificates with their pending keys; raise KeyError or ValueError if a key is missing or mismatched."""
     files: list[NodeFile] = []
     for leaf in leaves_of(node):
         if leaf.name in signed:
             certificate = x509.load_pem_x509_certificate(signed[leaf.name].encode())
             key = held[request_path(leaf.name, "key")]
             if key_from_pem(key).public_key() != certificate.public_key():
-                raise ValueError(f"{request_path(leaf.name, 'key')} is not the key of the certificate")
+                raise ValueError(f"{request_path(leaf.name, 'key')} does not match the certificate")
             files += pair_files(node, leaf, held.get(CLUSTER_CA[0], ""), certificate_to_pem(certificate), key)
     return tuple(files)
 
@@ -106,7 +106,7 @@ def fingerprint(pem: str) -> str:
 
 @dataclass(frozen=True)
 class SignedLeaf:
-    """A certificate from an external CA, its request, and the CAs that nodes trust for it."""
+    """A certificate from an external CA, its CSR, and the CAs that the node trusts for it."""
 
     pem: str
     request: str
@@ -114,20 +114,20 @@ class SignedLeaf:
     trusted: str
 
 
-def find_faults(signed: SignedLeaf) -> list[str]:
-    """Everything that is wrong with a certificate from an external CA."""
+def find_problems(signed: SignedLeaf) -> list[str]:
+    """Return every problem with a certificate from an external CA."""
     certificate = certificate_from_pem(signed.pem)
-    return list(_faults(certificate, signed)) if certificate else ["is not a certificate in PEM format"]
+    return list(_problems(certificate, signed)) if certificate else ["is not a certificate in PEM format"]
 
 
-def _faults(certificate: x509.Certificate, signed: SignedLeaf) -> Iterator[str]:
+def _problems(certificate: x509.Certificate, signed: SignedLeaf) -> Iterator[str]:
     if certificate.public_key() != x509.load_pem_x509_csr(signed.request.encode()).public_key():
-        yield "is for another key than its request"
+        yield "has a different public key than its CSR"
     trusted, algorithm = x509.load_pem_x509_certificates(signed.trusted.encode()), certificate.signature_hash_algorithm
     if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
-        yield f"is signed with {algorithm.name}, which the services refuse"
+        yield f"is signed with {algorithm.name}, which Kubernetes and etcd reject"
     elif not any(is_issued_by(certificate, authority) for authority in trusted):
-        yield f"is signed by {certificate.issuer.rfc4514_string() or 'nobody'}, which the node does not trust for it"
+        yield f"is signed by {certificate.issuer.rfc4514_string() or '(none)'}, which is not a trusted CA for it"
     now = datetime.now(UTC)
     if certificate.not_valid_before_utc > now:
         yield f"is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
@@ -139,12 +139,12 @@ def _faults(certificate: x509.Certificate, signed: SignedLeaf) -> Iterator[str]:
 
 
 def _excess_rights(certificate: x509.Certificate, organization: str) -> Iterator[str]:
-    # Kubernetes takes every organization for a group.
-    groups = [str(each.value) for each in certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
+    # Kubernetes treats every organization as a group.
+    groups = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
     if surplus := [group for group in groups if group != organization]:
-        yield f"adds its holder to the group {', '.join(surplus)}"
+        yield f"grants membership in the group {', '.join(surplus)}"
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.BasicConstraints) and extension.value.ca:
             yield "is itself a CA"
         if isinstance(extension.value, x509.KeyUsage) and not extension.value.digital_signature:
-            yield "may not be used for signatures, which TLS needs"
+            yield "lacks the digitalSignature key usage, which TLS requires"

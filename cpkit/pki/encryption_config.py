@@ -1,4 +1,4 @@
-"""The EncryptionConfiguration of API servers, and the rotation of its key."""
+"""Parse and write the API servers' EncryptionConfiguration, and plan the rotation of its key."""
 
 import base64
 import hmac
@@ -22,7 +22,7 @@ def new_secret() -> str:
 
 
 def encryption_configuration(secret: str) -> str:
-    """The configuration of a new cluster: Secrets are encrypted with secretbox."""
+    """Return the configuration for a new cluster, which encrypts Secrets with secretbox."""
     return f"""\
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
@@ -45,7 +45,7 @@ class Key:
 
     @property
     def fingerprint(self) -> str:
-        """Tells keys apart without revealing them; the same as on the nodes."""
+        """Identifies the key without revealing it. Nodes compute the same value."""
         return hmac.new(self.secret.encode(), b"fingerprint", "sha256").hexdigest()[:16]
 
 
@@ -55,7 +55,7 @@ class Configuration:
     resources: tuple[str, ...]
     providers: tuple[str, ...]
     rest: str = field(repr=False)  # the file without these keys
-    others: frozenset[str] = frozenset()  # names of keys of other providers, which only decrypt
+    others: frozenset[str] = frozenset()  # names of other providers' keys, which only decrypt
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -63,7 +63,7 @@ class Configuration:
 
 
 def parse_encryption(text: str) -> Configuration:
-    """Read a configuration; ValueError, with the reason, if its key cannot be rotated."""
+    """Parse a configuration; raise ValueError with the reason if its key cannot be rotated."""
     keys: set[tuple[Key, ...]] = set()
     resources: dict[str, None] = {}
     providers: dict[str, None] = {}
@@ -71,22 +71,22 @@ def parse_encryption(text: str) -> Configuration:
     for entry in _load(text)["resources"]:
         (first, settings), *rest = [item for provider in entry["providers"] for item in provider.items()]
         if first != PROVIDER:
-            raise ValueError(f"it encrypts with {first}, and only keys of {PROVIDER} can be rotated")
-        keys.add(tuple(Key(str(each["name"]), str(each["secret"])) for each in settings["keys"]))
+            raise ValueError(f"it encrypts with {first}, and cpkit can rotate only {PROVIDER} keys")
+        keys.add(tuple(Key(str(key["name"]), str(key["secret"])) for key in settings["keys"]))
         resources |= dict.fromkeys(map(str, entry["resources"]))
         providers |= dict.fromkeys([first, *(str(name) for name, _ in rest)])
-        for _, other in rest:  # a KMS has a name of its own, and no keys
+        for _, other in rest:  # a KMS provider has a name but no keys
             named = [other, *other.get("keys", ())] if other else []
-            others |= {str(each["name"]) for each in named if "name" in each}
+            others |= {str(item["name"]) for item in named if "name" in item}
     if len(keys) != 1 or keys == {()}:
         raise ValueError("its resources are encrypted with different keys")
-    if strange := [name for name in resources if "*" in name or "." in name]:
-        raise ValueError(f"it covers {strange[0]}, and only resources of the core group can be rewritten")
+    if unsupported := [name for name in resources if "*" in name or "." in name]:
+        raise ValueError(f"it covers {unsupported[0]}, and cpkit can re-encrypt only resources in the core API group")
     return Configuration(keys.pop(), tuple(resources), tuple(providers), with_keys(text, ()), frozenset(others))
 
 
 def with_keys(text: str, keys: Sequence[Key]) -> str:
-    """The same configuration with these keys."""
+    """Return the configuration with its keys replaced."""
     body = _load(text)
     for entry in body["resources"]:
         entry["providers"][0][PROVIDER]["keys"] = [{"name": key.name, "secret": key.secret} for key in keys]
@@ -94,12 +94,12 @@ def with_keys(text: str, keys: Sequence[Key]) -> str:
 
 
 def without_kms(text: str) -> str:
-    """The same configuration for an API server that does not reach the cluster's KMS."""
+    """Return the configuration without KMS providers, for an API server that cannot reach the cluster's KMS."""
     if "kms:" not in text:
         return text
     body = _load(text)
     for entry in body["resources"]:
-        entry["providers"] = [each for each in entry["providers"] if "kms" not in each] or [{"identity": {}}]
+        entry["providers"] = [item for item in entry["providers"] if "kms" not in item] or [{"identity": {}}]
     return _dump(body)
 
 
@@ -114,9 +114,9 @@ def _load(text: str) -> Any:
     try:
         body = YAML().load(text)
         if body["kind"] != "EncryptionConfiguration" or not all(entry["providers"] for entry in body["resources"]):
-            raise ValueError("it is no EncryptionConfiguration")
+            raise ValueError("it is not a valid EncryptionConfiguration")
     except (YAMLError, KeyError, TypeError) as error:
-        raise ValueError(f"it cannot be read: {type(error).__name__}") from error
+        raise ValueError(f"it cannot be parsed: {type(error).__name__}") from error
     return body
 
 
@@ -124,14 +124,14 @@ def _load(text: str) -> Any:
 class KeyRotation:
     new: Key
     old: tuple[Key, ...]
-    begun: bool  # by an earlier run
+    begun: bool  # an earlier run started this rotation
 
     def wanted(self, stage: str) -> tuple[Key, ...]:
-        """The keys of a node at the end of a stage."""
+        """Return the keys that a node has at the end of a stage."""
         return {"add": (*self.old, self.new), "promote": (self.new, *self.old), "drop": (self.new,)}[stage]
 
     def done(self, stage: str, names: Sequence[str]) -> bool:
-        """Whether a node with these keys is through a stage."""
+        """Return whether a node with these keys has completed a stage."""
         return {
             "add": self.new.name in names,
             "promote": tuple(names[:1]) == (self.new.name,),
@@ -140,37 +140,37 @@ class KeyRotation:
 
 
 def plan_key_rotation(nodes: Mapping[str, Configuration], target: str = "") -> KeyRotation:
-    """Start a rotation, or resume one from what the nodes have. Refused if they do not fit together.
+    """Plan a new rotation, or resume one from the keys on the nodes. Refuse if the nodes are inconsistent.
 
-    `target` is the name of the new key in an unfinished run. Without it, of several keys the one with the highest
-    number is the new one.
+    `target` is the name of the new key in an unfinished run. Without it, the key with the highest number is the new
+    one.
     """
-    found: dict[str, Key] = {}
+    keys: dict[str, Key] = {}
     hint = "See: cpkit encryption status. Nothing was changed."
     first = next(iter(nodes.values()))
     for node, held in nodes.items():
         for key in held.keys:
-            if found.setdefault(key.name, key) != key:
-                raise Refused(f"its {key.name} is another key than on other nodes", node=node, hint=hint)
+            if keys.setdefault(key.name, key) != key:
+                raise Refused(f"encryption key {key.name} differs from that on other nodes", node=node, hint=hint)
         if (held.rest, held.resources) != (first.rest, first.resources):
-            raise Refused("its encryption configuration differs from the other nodes'", node=node, hint=hint)
-    if target not in found and len(found) == 1:
-        number = max(0, *map(_number, [*found, *first.others])) + 1
-        return KeyRotation(Key(f"key{number}", new_secret()), tuple(found.values()), begun=False)
-    new = found.get(target) or found[max(found, key=_number)]
-    if target not in found and [_number(name) for name in found].count(_number(new.name)) > 1:
-        raise Refused(f"it is unclear which of {', '.join(found)} is the newest key", hint=hint)
-    return KeyRotation(new, tuple(key for key in found.values() if key != new), begun=True)
+            raise Refused("the encryption configuration differs from that on other nodes", node=node, hint=hint)
+    if target not in keys and len(keys) == 1:
+        number = max(0, *map(_number, [*keys, *first.others])) + 1
+        return KeyRotation(Key(f"key{number}", new_secret()), tuple(keys.values()), begun=False)
+    new = keys.get(target) or keys[max(keys, key=_number)]
+    if target not in keys and [_number(name) for name in keys].count(_number(new.name)) > 1:
+        raise Refused(f"cannot tell which of {', '.join(keys)} is the newest encryption key", hint=hint)
+    return KeyRotation(new, tuple(key for key in keys.values() if key != new), begun=True)
 
 
 def refuse_other_keys(plan: KeyRotation, nodes: Mapping[str, Configuration]) -> None:
-    """Refuse a plan that does not know a key of a node: another run has changed the keys since it was made."""
+    """Refuse if a node has a key that is not in the plan, which means that another run has changed the keys."""
     for node, held in nodes.items():
         if others := [key.name for key in held.keys if key not in (*plan.old, plan.new)]:
             hint = "Run the same command again."
-            raise Refused(f"its {others[0]} was written by another run since the plan was made", node=node, hint=hint)
+            raise Refused(f"another run added encryption key {others[0]} after the plan was made", node=node, hint=hint)
 
 
 def _number(name: str) -> int:
-    found = re.fullmatch(r"key(\d+)", name)
-    return int(found[1]) if found else -1
+    match = re.fullmatch(r"key(\d+)", name)
+    return int(match[1]) if match else -1

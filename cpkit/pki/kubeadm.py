@@ -1,4 +1,4 @@
-"""Renew the certificates that kubeadm has issued. New ones say what the old ones said, whatever that is."""
+"""Renew certificates that kubeadm issued. Renewed certificates keep their subject, SANs and other extensions."""
 
 import re
 from datetime import UTC, datetime
@@ -35,20 +35,20 @@ CONTROLLER_FILES = ("controller-manager.conf", "scheduler.conf")
 
 
 def kubeadm_paths() -> tuple[str, ...]:
-    """Every file on a node that decides what `renewed_files` returns."""
+    """Return the files that `renewed_files` needs from a node."""
     leaves = (path for name in KUBEADM.leaves for path in dict.fromkeys((leaf_path(name), key_path(leaf_path(name)))))
     return (*CLUSTER_CA, *ETCD_CA, *FRONT_PROXY_CA, *leaves)
 
 
 def renews_itself(name: str, not_after: float, now: float) -> bool:
-    """Whether a certificate is left alone: a kubelet renews its own while the API accepts the old one."""
+    """Return whether to skip a certificate: the kubelet renews its own as long as it has not expired."""
     return name == KUBELET and not_after > now
 
 
 def renewed_files(node: NodeIdentity, authorities: Held, held: Held, renewal: Renewal) -> tuple[NodeFile, ...]:
-    """The certificates of a node that are due, with their keys. Whatever else is in their files stays."""
+    """Return a node's renewed certificates and keys. Everything else in their files is preserved."""
     files: list[NodeFile] = []
-    for name in filter(renewal.touches, KUBEADM.leaves):  # the CA of an external etcd has no key here
+    for name in filter(renewal.touches, KUBEADM.leaves):  # an external etcd's CA has no key on this node
         path, text = leaf_path(name), held.get(leaf_path(name), "")
         certificate, key = (
             embedded_credentials(text) if name.endswith(".conf") else (text, held.get(key_path(path), ""))
@@ -56,8 +56,8 @@ def renewed_files(node: NodeIdentity, authorities: Held, held: Held, renewal: Re
         try:
             old, *chain = x509.load_pem_x509_certificates(certificate.encode())
         except ValueError:
-            continue  # nothing tells what a new one would have to say
-        signer = Authority.from_pem(*(authorities[each] for each in (ca_file_of(path), key_path(ca_file_of(path)))))
+            continue  # without the old certificate, the subject and SANs are unknown
+        signer = Authority.from_pem(*(authorities[file] for file in (ca_file_of(path), key_path(ca_file_of(path)))))
         if not _is_due(name, old, key, signer, renewal):
             continue
         fresh = new_key(node.key_type)
@@ -69,7 +69,7 @@ def renewed_files(node: NodeIdentity, authorities: Held, held: Held, renewal: Re
             files.append(NodeFile(path, text))
         elif key_path(path) == path:
             files.append(NodeFile(path, "".join(pair)))
-        else:  # one after the other, as services may reload them in between
+        else:  # written back to back, because a service may reload between the two
             files += [NodeFile(key_path(path), pair[1]), NodeFile(path, pair[0])]
     return tuple(files)
 

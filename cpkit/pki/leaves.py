@@ -1,4 +1,4 @@
-"""Leaf certificates and kubeconfigs of a node, and when they are renewed."""
+"""A node's leaf certificates and kubeconfigs, and the rules for renewing them."""
 
 import base64
 import re
@@ -37,9 +37,9 @@ from cpkit.pki.certificates import (
 
 ADMINS = "kubeadm:cluster-admins"
 KUBELET_CLIENT = "kube-apiserver-kubelet-client"
-# cpkit's own. Role cluster_addons lets it read Nodes and leases. Nodes of earlier releases have none.
+# cpkit's own client, which the cluster_addons role lets read Nodes and Leases. Nodes from earlier releases lack it.
 HEALTHCHECK_CLIENT = "healthcheck-client"
-# Who has which role from the start, as words of `kubectl create clusterrolebinding`; the same as kubeadm's.
+# The initial bindings, as arguments to `kubectl create clusterrolebinding`. They match kubeadm's.
 ADMINS_BINDING = (ADMINS, "--clusterrole=cluster-admin", f"--group={ADMINS}")
 KUBELET_CLIENT_BINDING = (
     "kubeadm:apiserver-kubelet-client",
@@ -53,14 +53,14 @@ LEAVES = tuple(name for name in LEAF_NAMES if not name.endswith(".conf"))  # a k
 KUBELET_CONF = "/etc/kubernetes/kubelet.conf"
 CONTROLLERS = {"controller-manager": "system:kube-controller-manager", "scheduler": "system:kube-scheduler"}
 DAY = 86400.0
-SOON_DAYS = 90.0  # or a third of the certificate's life, if that is less
-RELOAD_INTERVAL = timedelta(minutes=6)  # API clients look for a new certificate every 5 minutes
+SOON_DAYS = 90.0  # or a third of the certificate's lifetime, if that is less
+RELOAD_INTERVAL = timedelta(minutes=6)  # API clients reload their certificate every 5 minutes
 EXPIRED = "has expired"
 
 
 @dataclass(frozen=True)
 class NodeIdentity:
-    """What the certificates of a node must say, and how they are issued."""
+    """The names in a node's certificates, and the settings for issuing them."""
 
     name: str
     address: str
@@ -74,7 +74,7 @@ class NodeIdentity:
     role: Literal["control_plane", "worker"] = "control_plane"
     managed: bool = True  # see Layout.managed
     kubelet: bool = True
-    bound: bool = True  # whether API servers may use kubelets without being administrators
+    bound: bool = True  # KUBELET_CLIENT_BINDING exists, so the API server needs no admin group to reach kubelets
 
 
 @dataclass(frozen=True)
@@ -82,7 +82,7 @@ class Leaf:
     name: str
     authority: AuthorityName
     profile: Profile
-    owner: str = "root"  # of the key
+    owner: str = "root"  # the owner of the key file
 
     @property
     def path(self) -> str:
@@ -94,21 +94,21 @@ class Leaf:
 
 
 def leaf_path(name: str) -> str:
-    """The file that holds a leaf certificate."""
+    """Return the path of the file that holds a leaf certificate."""
     if name.endswith(".pem"):
         return f"/var/lib/kubelet/pki/{name}"
     return f"/etc/kubernetes/{name}" if name.endswith(".conf") else f"{PKI}/{name}.crt"
 
 
 def key_path(certificate: str) -> str:
-    """The file that holds the key of a certificate, which may be the same."""
+    """Return the path of a certificate's key, which may be the same file."""
     return re.sub(r"\.crt$", ".key", certificate)
 
 
 def leaves_of(node: NodeIdentity) -> tuple[Leaf, ...]:
-    """All leaf certificates of a node, in the order of LEAF_NAMES."""
+    """Return all of a node's leaf certificates, in the order of LEAF_NAMES."""
     # The kubelet serves with its client certificate, so that a handshake shows whether it has reloaded it. kube-proxy
-    # and flannel use it as well: API servers let a node change its own Node and no other.
+    # and flannel use it too, because the API server lets a node modify only its own Node object.
     names = tuple(dict.fromkeys((node.name, node.address)))
     kubelet = Leaf("kubelet", "cluster", Profile(f"system:node:{node.name}", "system:nodes", sans=names, server=True))
     leaves = (kubelet,) if node.role == "worker" else _control_plane_leaves(node, kubelet)
@@ -141,30 +141,30 @@ def _control_plane_leaves(node: NodeIdentity, kubelet: Leaf) -> tuple[Leaf, ...]
 
 @dataclass(frozen=True)
 class HeldLeaf:
-    """A leaf certificate on a node; times are seconds since the epoch."""
+    """A leaf certificate that is installed on a node. Times are seconds since the epoch."""
 
     name: str
     fingerprint: str
     not_before: float
     not_after: float
-    misfit: str = ""  # why it is not what it should be
+    misfit: str = ""  # why it must be reissued, if it must
 
 
 @dataclass(frozen=True)
 class Renewal:
-    """Which certificates are renewed.
+    """Selects the certificates to renew.
 
-    With a `target`, exactly those that it names, and only while they still have the fingerprints in it. So a run that
-    is resumed renews nothing twice.
+    With a `target`, it selects exactly the certificates listed there that still have the listed fingerprints, so a
+    resumed run renews nothing twice.
     """
 
     everything: bool = False
-    only: frozenset[str] = frozenset()  # names; empty for any
-    days: float | None = None  # renew what expires sooner; None for the default
+    only: frozenset[str] = frozenset()  # certificate names; empty selects any
+    days: float | None = None  # renew certificates that expire within this many days; None for the default
     target: Mapping[str, str] | None = field(default=None)
 
     def reason(self, leaf: HeldLeaf, now: float) -> str:
-        """Why a certificate is to be renewed; empty if it is kept."""
+        """Return why a certificate is renewed, or "" if it is kept."""
         if self.target is not None:
             return "as planned" if self.target.get(leaf.name) == leaf.fingerprint else ""
         if not self.touches(leaf.name):
@@ -178,18 +178,18 @@ class Renewal:
         return f"expires in {max(0.0, left) / DAY:.0f} days" if left < limit else ""
 
     def touches(self, name: str) -> bool:
-        """Whether a certificate may be replaced at all."""
+        """Return whether this renewal may replace a certificate at all."""
         return name in self.target if self.target is not None else not self.only or name in self.only
 
 
-MISFITS = Renewal(days=0)  # what a bootstrap renews
+MISFITS = Renewal(days=0)  # bootstrap renews only invalid certificates
 
 
 @dataclass(frozen=True)
 class NodeFile:
     path: str
     content: str
-    mode: str = ""  # without one, mode and owner stay as they are
+    mode: str = ""  # if empty, the existing mode and owner are kept
     owner: str = "root"
 
 
@@ -198,7 +198,7 @@ def mode_of(path: str) -> str:
 
 
 def node_files(node: NodeIdentity, authorities: Authorities, held: Held) -> tuple[NodeFile, ...]:
-    """Every PKI file of a node. Certificates that fit are kept, so that a second call changes nothing."""
+    """Return every PKI file of a node. Valid certificates are kept, so this is idempotent."""
     endpoint = f"https://{host_port(node.endpoint_host, node.endpoint_port)}"
     kubelet = [_kubeconfig_file(KUBELET_CONF, endpoint, f"system:node:{node.name}", "kubelet")] if node.kubelet else []
     if node.role == "worker":
@@ -215,7 +215,7 @@ def node_files(node: NodeIdentity, authorities: Authorities, held: Held) -> tupl
 def rotation_files(
     node: NodeIdentity, authorities: Authorities, held: Held, handed: Mapping[str, str]
 ) -> tuple[NodeFile, ...]:
-    """Files of CAs that a node is given, and the certificates that no longer fit."""
+    """Return the CA files to install on a node, followed by its leaf certificates, reissued where necessary."""
     return (
         *(NodeFile(path, content, mode_of(path)) for path, content in handed.items()),
         NodeFile(SIGNING, authorities.cluster.certificate_pem, "0644"),
@@ -226,7 +226,7 @@ def rotation_files(
 def leaf_files(
     node: NodeIdentity, authorities: Authorities, held: Held, renewal: Renewal = MISFITS
 ) -> tuple[NodeFile, ...]:
-    """The leaf certificates of a node with their keys, and the administrator's kubeconfig."""
+    """Return a node's leaf certificates with their keys, and the admin kubeconfig."""
     files: list[NodeFile] = []
     for leaf in leaves_of(node):
         if leaf.path == ADMIN:
@@ -239,7 +239,7 @@ def leaf_files(
 
 
 def pair_files(node: NodeIdentity, leaf: Leaf, bundle: str, certificate: str, key: str) -> tuple[NodeFile, ...]:
-    """A certificate and its key, one after the other, as services may reload them in between."""
+    """Return a key and its certificate, to be written back to back because a service may reload between them."""
     if leaf.path == ADMIN:
         content = kubeconfig(
             server=f"https://{host_port(node.endpoint_host, node.endpoint_port)}",
@@ -252,25 +252,25 @@ def pair_files(node: NodeIdentity, leaf: Leaf, bundle: str, certificate: str, ke
 
 
 def held_paths() -> tuple[str, ...]:
-    """Every file on a node that decides what `node_files` returns."""
+    """Return the files that `node_files` needs from a node."""
     leaves = (f"{PKI}/{name}.{kind}" for name in LEAVES for kind in ("crt", "key"))
     return (*SHARED_FILES, SERVICE_ACCOUNT_PUBLIC, BACKUP_KEY, *leaves, ADMIN)
 
 
 def has_expired(held: Held, name: str) -> bool:
-    """Whether a certificate has expired, or will before its clients reload it."""
+    """Return whether a certificate has expired, or will expire before its clients reload it."""
     certificate = certificate_from_pem(held.get(leaf_path(name), ""))
     return certificate is not None and certificate.not_valid_after_utc <= datetime.now(UTC) + RELOAD_INTERVAL
 
 
 def uses_kubelets_as_administrator(held: Held) -> bool:
-    """Whether the API server of a node does, as those of earlier releases."""
+    """Return whether a node's API server connects to kubelets as a cluster admin, as in earlier releases."""
     certificate = certificate_from_pem(held.get(leaf_path("apiserver-kubelet-client"), ""))
     return certificate is not None and profile_of(certificate).organization == ADMINS
 
 
 def super_admin(node: NodeIdentity, authorities: Authorities) -> str:
-    """A kubeconfig in `system:masters`, valid for a day, for the first call to a new cluster."""
+    """Return a `system:masters` kubeconfig, valid for one day, for the first request to a new cluster."""
     leaf = Leaf("admin.conf", "cluster", Profile("kubernetes-super-admin", "system:masters"))
     key = new_key(node.key_type)
     certificate = certificate_to_pem(issue(authorities.cluster, leaf.profile, key=key, days=1))
@@ -280,7 +280,7 @@ def super_admin(node: NodeIdentity, authorities: Authorities) -> str:
 def _keep_or_issue(
     certificate: str, key: str, *, leaf: Leaf, authorities: Authorities, node: NodeIdentity, renewal: Renewal
 ) -> tuple[str, str]:
-    """The pair as it is, or a new certificate; its key is kept if only what the certificate says is wrong."""
+    """Return the existing pair or a new one. The key is reused if the certificate is only reissued to correct it."""
     signer, loaded = leaf.signer(authorities), certificate_from_pem(certificate)
     try:
         current = key_from_pem(key)
@@ -300,7 +300,7 @@ def _keep_or_issue(
 
 
 def _kubeconfig_file(path: str, server: str, user: str, leaf: str) -> NodeFile:
-    """A kubeconfig that names its certificates, which are renewed without it."""
+    """Return a kubeconfig that refers to its certificates by path, so that renewing them does not change it."""
     content = kubeconfig(
         server=server,
         authority=f"certificate-authority: {PKI}/ca.crt",
@@ -338,15 +338,15 @@ current-context: {user}@kubernetes
 
 
 def embedded_credentials(kubeconfig: str) -> tuple[str, str]:
-    """The client certificate and key in a kubeconfig, or two empty strings."""
-    found = dict(re.findall(r"(client-certificate|client-key)-data: (\S+)", kubeconfig))
+    """Return the client certificate and key embedded in a kubeconfig, or two empty strings."""
+    embedded = dict(re.findall(r"(client-certificate|client-key)-data: (\S+)", kubeconfig))
     try:
-        certificate, key = (base64.b64decode(found[name]).decode() for name in ("client-certificate", "client-key"))
+        certificate, key = (base64.b64decode(embedded[name]).decode() for name in ("client-certificate", "client-key"))
     except (KeyError, ValueError):
         return "", ""
     return certificate, key
 
 
 def encoded(text: str) -> str:
-    """A text as kubeconfigs embed it."""
+    """Encode text as base64, for embedding in a kubeconfig."""
     return base64.b64encode(text.encode()).decode()

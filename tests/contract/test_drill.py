@@ -196,7 +196,7 @@ def other_count(manifest: Manifest) -> Manifest:
         (
             {"pki/ca.key": new_authorities(key_type="ecdsa-p256", ca_days=1).cluster.key_pem.encode()},
             None,
-            "does not belong",
+            "does not match the certificate",
         ),
     ],
     ids=["hash", "count", "no-keys", "other-keys", "damaged-keys", "other-ca"],

@@ -35,7 +35,7 @@ from cpkit.pki.certificates import (
     profile_of,
     subject_of,
 )
-from cpkit.pki.csr import SignedLeaf, find_faults, fingerprint, request_files, request_path, signed_files
+from cpkit.pki.csr import SignedLeaf, find_problems, fingerprint, request_files, request_path, signed_files
 from cpkit.pki.leaves import ADMIN, LEAF_NAMES, Leaf, NodeIdentity, embedded_credentials, leaf_path, leaves_of
 from cpkit.snapshot.model import Snapshot
 from tests.unit.cases import cases
@@ -91,7 +91,7 @@ def test_a_request_has_the_certificates_contents_and_is_reused_while_they_match(
 
 def test_a_valid_certificate_is_installed_with_the_key_of_its_request(authorities: Authorities, pending: Files) -> None:
     pems = {name: sign(authorities, pending, name) for name in LEAF_NAMES}
-    assert [find_faults(signed_leaf(authorities, pending, name, pem)) for name, pem in pems.items()] == [[]] * len(
+    assert [find_problems(signed_leaf(authorities, pending, name, pem)) for name, pem in pems.items()] == [[]] * len(
         LEAF_NAMES
     )
     with_ca = pending | {CLUSTER_CA[0]: authorities.cluster.bundle_pem}
@@ -105,7 +105,7 @@ def test_a_valid_certificate_is_installed_with_the_key_of_its_request(authoritie
         pems["admin.conf"],
         pending[request_path("admin.conf", "key")],
     )
-    with pytest.raises(ValueError, match="is not the key of the certificate"):
+    with pytest.raises(ValueError, match="does not match the certificate"):
         signed_files(NODE, with_ca, {"scheduler": pems["apiserver"]})
 
 
@@ -164,11 +164,15 @@ def sign_with(authorities: Authorities, pending: Files, **changes: object) -> st
 SANS = LEAVES["apiserver"].profile.sans
 WRONG: dict[str, tuple[str, Callable[[Authorities, Files], str], str]] = {
     "no certificate": ("apiserver", lambda _a, _h: "sorry\n", "is not a certificate in PEM"),
-    "another's": ("scheduler", lambda a, h: sign(a, h, "controller-manager"), "is for another key than its request"),
+    "another's": (
+        "scheduler",
+        lambda a, h: sign(a, h, "controller-manager"),
+        "has a different public key than its CSR",
+    ),
     "another CA": (
         "apiserver",
         lambda _a, h: sign(new_authorities(key_type="ecdsa-p256", ca_days=9), h, "apiserver"),
-        "is signed by CN=kubernetes, which the node does not trust for it",
+        "is signed by CN=kubernetes, which is not a trusted CA for it",
     ),
     "the wrong one of the CAs": (
         "etcd/server",
@@ -179,15 +183,15 @@ WRONG: dict[str, tuple[str, Callable[[Authorities, Files], str], str]] = {
     ),
     "expired": ("scheduler", lambda a, h: sign_at(a, h, -9), "expired at"),
     "not yet": ("scheduler", lambda a, h: sign_at(a, h, 9), "is not valid before"),
-    "a name too few": ("apiserver", lambda a, h: sign_with(a, h, sans=SANS[1:]), "does not name kubernetes"),
+    "a name too few": ("apiserver", lambda a, h: sign_with(a, h, sans=SANS[1:]), "lacks the SAN kubernetes"),
     "a name too many": (
         "apiserver",
         lambda a, h: sign_with(a, h, sans=(*SANS, "evil.example.org")),
-        "names evil.example.org",
+        "has the SAN evil.example.org",
     ),
-    "another subject": ("apiserver", lambda a, h: sign_with(a, h, common_name="jane"), "is for jane"),
-    "no server": ("apiserver", lambda a, h: sign_with(a, h, server=False, client=True), "is for use as client"),
-    "a group too many": ("admin.conf", with_groups, "adds its holder to the group system:masters"),
+    "another subject": ("apiserver", lambda a, h: sign_with(a, h, common_name="jane"), "has the common name jane"),
+    "no server": ("apiserver", lambda a, h: sign_with(a, h, server=False, client=True), "has the key usage client"),
+    "a group too many": ("admin.conf", with_groups, "grants membership in the group system:masters"),
     "a CA": ("front-proxy-client", as_authority, "is itself a CA"),
 }
 
@@ -195,7 +199,7 @@ WRONG: dict[str, tuple[str, Callable[[Authorities, Files], str], str]] = {
 @cases("case", WRONG)
 def test_each_fault_of_a_certificate_is_named(authorities: Authorities, pending: Files, case: str) -> None:
     name, make, message = WRONG[case]
-    found = find_faults(signed_leaf(authorities, pending, name, make(authorities, pending)))
+    found = find_problems(signed_leaf(authorities, pending, name, make(authorities, pending)))
     assert any(message in fault for fault in found), found
 
 
@@ -244,8 +248,8 @@ def test_all_faults_in_a_directory_are_reported_at_once_and_valid_certificates_a
     for line in (
         "cp9/apiserver.crt: unknown file",
         "cp1/scheduler.crt: is missing",
-        "cp1/apiserver.crt: is for another key than its request",
-        "cp1/apiserver.crt: is for system:kube-scheduler, not for kube-apiserver",
+        "cp1/apiserver.crt: has a different public key than its CSR",
+        "cp1/apiserver.crt: has the common name system:kube-scheduler instead of kube-apiserver",
         "cp2/scheduler.crt: has no request, and is not in use",
     ):
         assert line in refused.value.message
@@ -313,30 +317,34 @@ def hostile_request(
 @pytest.mark.parametrize(
     ("name", "request_of", "fault"),
     [
-        ("scheduler", lambda: hostile_request("apiserver"), "is for kube-apiserver, not for system:kube-scheduler"),
+        (
+            "scheduler",
+            lambda: hostile_request("apiserver"),
+            "has the common name kube-apiserver instead of system:kube-scheduler",
+        ),
         (
             "apiserver",
             lambda: hostile_request("apiserver", None, x509.SubjectAlternativeName([x509.DNSName("bank.example")])),
-            "does not name",
+            "lacks the SAN",
         ),
         (
             "admin.conf",
             lambda: hostile_request("admin.conf", [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "system:masters")]),
-            "asks for other rights, as .*system:masters",
+            "requests other privileges, with the subject .*system:masters",
         ),
         (
             "scheduler",
             lambda: hostile_request("scheduler", None, x509.BasicConstraints(ca=True, path_length=None)),
-            "asks for other rights",
+            "requests other privileges",
         ),
         (
             "front-proxy-client",
             lambda: hostile_request(
                 "front-proxy-client", None, x509.SubjectAlternativeName([x509.RFC822Name("a@b.example")])
             ),
-            "asks for other rights",
+            "requests other privileges",
         ),
-        ("scheduler", lambda: "", "is no request"),
+        ("scheduler", lambda: "", "is not a certificate signing request"),
     ],
 )
 def test_a_request_that_a_node_has_changed_is_not_exported(

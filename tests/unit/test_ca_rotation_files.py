@@ -200,7 +200,7 @@ def test_a_bundle_that_begins_with_another_key_is_not_trusted(old: Authorities) 
     other = new_authorities(key_type="ecdsa-p256", ca_days=10)
     mixed = {**old.files(), SERVICE_ACCOUNT_PUBLIC: other.files()[SERVICE_ACCOUNT_PUBLIC]}
     assert Authorities.from_files(mixed).files() == old.files()
-    with pytest.raises(ValueError, match=r"/ca\.crt: the private key does not belong"):
+    with pytest.raises(ValueError, match=r"/ca\.crt: the private key does not match"):
         Authorities.from_files(
             {**old.files(), FILES["cluster"][0]: other.cluster.certificate_pem + old.cluster.bundle_pem}
         )

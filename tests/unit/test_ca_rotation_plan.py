@@ -291,7 +291,7 @@ def test_a_partly_read_node_is_neither_done_nor_touched(missing: str) -> None:
 
 def test_nodes_with_different_cas_or_without_a_ca_key_are_refused_by_name() -> None:
     differ = snapshot_at({"cp1": 0, "cp2": 0, "cp3": 3}, ("etcd",), in_progress=False)
-    with pytest.raises(Refused, match="cp3 and cp1 differ in etcd's CA"):
+    with pytest.raises(Refused, match="cp3 and cp1 differ in the etcd CA"):
         plan_ca_rotation(differ, ("cluster",))
     snapshot = snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False)
     facts = snapshot.nodes["cp1"]
@@ -310,7 +310,7 @@ def test_nodes_with_different_new_cas_are_refused() -> None:
     assert host is not None
     assert host.rotation is not None
     other = replace(host.rotation, new={"etcd": "another"})
-    with pytest.raises(Refused, match="cp2: its new version of etcd's CA differs"):
+    with pytest.raises(Refused, match="cp2: its new version of the etcd CA differs"):
         plan_ca_rotation(with_host(snapshot, "cp2", rotation=other), ("etcd",))
 
 

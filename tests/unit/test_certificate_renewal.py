@@ -155,7 +155,7 @@ def test_a_new_name_in_the_inventory_makes_the_api_servers_certificate_due(
     (tmp_path / "hosts.yml").write_text((cluster.inventory.parent / "hosts.yml").read_text())
     more = load_cluster(tmp_path, cluster_extra_sans="[new.example.org, 10.9.9.9]")
     target = due_leaves(more, snapshot_of(more, installed), Renewal())
-    why = "does not name new.example.org, 10.9.9.9"
+    why = "lacks the SAN new.example.org, 10.9.9.9"
     assert reasons(target) == {node: {"apiserver": why} for node in NODES}
 
 
@@ -165,7 +165,7 @@ def test_api_servers_of_earlier_releases_are_administrators_and_the_plan_says_so
     node = replace(node_identity(cluster, snapshot_of(cluster, installed).nodes["cp1"]), bound=False)
     earlier = {file.path: file.content for file in leaf_files(node, authorities, installed["cp1"])}
     target = due_leaves(cluster, snapshot_of(cluster, {**installed, "cp1": installed["cp1"] | earlier}), Renewal())
-    why = "has the group kubeadm:cluster-admins instead of none"
+    why = "has the group kubeadm:cluster-admins instead of (none)"
     assert reasons(target) == {"cp1": {"apiserver-kubelet-client": why}}
 
 
@@ -196,7 +196,7 @@ def with_another_signer(files: Files, _other: Files) -> Files:
     ("edit", "why"),
     [
         (with_another_key, "does not match its key"),
-        (with_another_pair, "is for cp2, not for cp1"),
+        (with_another_pair, "has the common name cp2 instead of cp1"),
         (with_unreadable_certificate, "cannot be read"),
         (without_certificate, "is missing"),
         (with_another_signer, "is signed by another CA"),

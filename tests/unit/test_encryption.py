@@ -52,9 +52,9 @@ def test_no_secret_is_shown() -> None:
 @cases(
     ("text", "why"),
     [
-        ("kind: Other", "no EncryptionConfiguration"),
-        ("[", "cannot be read"),
-        ("", "cannot be read"),
+        ("kind: Other", "not a valid EncryptionConfiguration"),
+        ("[", "cannot be parsed"),
+        ("", "cannot be parsed"),
         (TEXT.replace("secretbox", "aescbc"), "aescbc"),
         (TEXT.replace("- secrets", "- '*.*'"), "covers"),
         (TEXT.replace("- secrets", "- things.example.org"), "covers things.example.org"),
@@ -140,9 +140,9 @@ def test_a_run_interrupted_before_its_first_node_creates_the_key_again() -> None
 @pytest.mark.parametrize(
     ("other", "why"),
     [
-        (configuration(Key("key1", "b3RoZXI=")), "another key"),
+        (configuration(Key("key1", "b3RoZXI=")), "key1 differs"),
         (parse_encryption(TEXT.replace("- secrets", "- configmaps")), "differs"),
-        (configuration(A, Key("x", "eA=="), Key("key01", "eQ==")), "unclear which"),
+        (configuration(A, Key("x", "eA=="), Key("key01", "eQ==")), "cannot tell which"),
     ],
 )
 def test_nodes_with_conflicting_configurations_are_refused(other: Configuration, why: str) -> None:

@@ -273,7 +273,7 @@ CASES: list[tuple[str, str, str, str, Edit]] = [
         "certs.rotation",
         "warn",
         "",
-        "etcd's CA",
+        "the etcd CA",
         lambda raw: host(raw, "cp2").update(rotation={"new": {"etcd": "f0"}}),
     ),
     ("certs.keys", "fail", "cp2", "does not match", cert("cp2", "/apiserver.crt", key="mismatch")),
