@@ -1,15 +1,23 @@
-"""Talk to the Kubernetes API, by the official client or by kubectl where that does more, and write kubeconfigs."""
+"""Call the Kubernetes API directly, through SSH, or with kubectl on a node, and write kubeconfigs."""
 
+import atexit
 import base64
 import io
 import json
 import os
 import re
 import ssl
+import threading
+from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from functools import cache
+from math import inf
 from pathlib import Path
+from time import monotonic, sleep
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
@@ -22,12 +30,17 @@ from cpkit.inventory.trust import Issuer
 from cpkit.inventory.validators import parse_endpoint
 from cpkit.pki.certificates import load_pair
 from cpkit.ssh import LARGEST_OUTPUT, Completed, connect, first_answer, read_files
+from cpkit.waiting import PAUSE, scaled
 
 CA_FILE, ADMIN_CONF = "/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/admin.conf"
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-TIMEOUT = 10.0  # seconds a request may take
+TIMEOUT = 10.0  # seconds for one request
+TUNNEL_TIMEOUT = 35.0  # seconds for one tunneled request; an admission webhook may take 30
+RECONNECT_TIMEOUT = 20.0  # seconds for an API server to restart, or for the endpoint to fail over
+UNAVAILABLE = {429, 500, 502, 503, 504}  # the API server is starting, stopping, overloaded, or cut off from etcd
 PAGE = 500
 JSON = "application/json, */*"
+METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"  # without spec and status
 LONGEST_REASON = 1000  # characters
 CONNECTIONS = 8  # to one server that are kept open
 # The machine may have a proxy for everything else.
@@ -36,31 +49,52 @@ KUBECTL = ("env", "NO_PROXY=*", KUBECTL_PATH, "kubectl", f"--kubeconfig={ADMIN_C
 
 
 class ApiError(CpkitError):
-    """The API answered with an error."""
+    """The API server responded with an error status."""
 
-    def __init__(self, status: int, what: str, answer: str = "") -> None:
+    def __init__(self, status: int, request: str, response: str = "") -> None:
         self.status = status
         try:
-            self.reason = str(json.loads(answer)["message"])[:LONGEST_REASON]
-        except (ValueError, KeyError, TypeError):  # not by the API server itself
+            self.reason = str(json.loads(response)["message"])[:LONGEST_REASON]
+        except (ValueError, KeyError, TypeError):  # a proxy responded, not the API server
             self.reason = f"HTTP {status}"
-        super().__init__(f"{what}: {self.reason}", hint="See: cpkit health")
+        super().__init__(f"{request}: {self.reason}", hint="See: cpkit health")
 
 
-class Api:
-    """The Kubernetes API at one address. Paths are those of `kubectl get --raw`."""
+class BaseApi(ABC):
+    """A client of the Kubernetes API. Paths are those of `kubectl get --raw`."""
+
+    @abstractmethod
+    def request(self, method: str, path: str, body: object = None, *, accept: str = JSON) -> str:
+        """Return the response body, which is empty if the object does not exist. Raises ApiError or Unreachable."""
+
+    def get(self, path: str) -> Any:
+        """Return an object, or None if it does not exist."""
+        text = self.request("GET", path)
+        return json.loads(text) if text else None
+
+    def items(self, path: str, *, accept: str = JSON) -> Iterator[dict[str, Any]]:
+        """Yield every object in a list, holding one page in memory at a time."""
+        token = ""
+        while True:
+            query = f"{'&' if '?' in path else '?'}limit={PAGE}&continue={quote(token)}"
+            page = json.loads(self.request("GET", path + query, accept=accept))
+            yield from page["items"] or ()
+            token = page["metadata"].get("continue", "")
+            if not token:
+                return
+
+
+class Api(BaseApi):
+    """The Kubernetes API at one address."""
 
     def __init__(self, server: Endpoint, context: ssl.SSLContext, token: Path | None = None, *, name: str = "") -> None:
-        """`name` is the one that the server's certificate has, if it is reached by another."""
-        import urllib3
-        from kubernetes.client import ApiClient, Configuration  # takes a second to import
+        """`name` is the name in the server's certificate, if that differs from the address."""
+        import urllib3  # the official client takes a second to import, and reads its key from a file on disk
 
         self.context = context
-        self._token = token  # read anew for each request, as kubelets replace it
+        self._token = token  # read for every request, because the kubelet rotates it
         self._url = f"https://{server}"
-        self._client = ApiClient(Configuration(host=self._url))
-        # The client's own connections would read the key from a file on disk.
-        self._client.rest_client.pool_manager = urllib3.PoolManager(
+        self._pool = urllib3.PoolManager(
             maxsize=CONNECTIONS,
             ssl_context=context,
             retries=urllib3.Retry(1, redirect=0),
@@ -70,48 +104,92 @@ class Api:
     def request(
         self, method: str, path: str, body: object = None, *, accept: str = JSON, timeout: float = TIMEOUT
     ) -> str:
-        """The body of the answer, empty if there is no such object. Raises ApiError or Unreachable."""
-        from kubernetes.client import ApiException
         from urllib3.exceptions import HTTPError
 
         headers = {
             "Accept": accept,
+            "Accept-Encoding": "gzip",
             "Content-Type": f"application/{'merge-patch+json' if method == 'PATCH' else 'json'}",
+            "User-Agent": "cpkit",
         }
         try:
             headers |= {"Authorization": f"Bearer {self._token.read_text()}"} if self._token else {}
-            answer = self._client.call_api(method, self._url + path, headers, body, _request_timeout=timeout)
-            data: bytes = answer.response.read(LARGEST_OUTPUT + 1)
-        except (ApiException, HTTPError, OSError) as error:
+            response = self._pool.request(
+                method, self._url + path, headers=headers, json=body, timeout=timeout, preload_content=False
+            )
+            data = response.read(LARGEST_OUTPUT + 1)
+        except (HTTPError, OSError) as error:
             reason = getattr(error, "reason", None) or error
-            raise Unreachable(f"the API does not answer: {reason}", hint="See: cpkit health") from error
+            raise Unreachable(f"the API server is not responding: {reason}", hint="See: cpkit health") from error
         if len(data) > LARGEST_OUTPUT:
-            answer.response.close()
-            hint = "It was cut off, and nothing of it was used. Is this the cluster's API?"
-            raise Unreachable(f"{self._url}{path} answers with more than {LARGEST_OUTPUT >> 20} MiB", hint=hint)
-        if answer.status > 299 and answer.status != 404:
-            raise ApiError(answer.status, f"{method} {path}", data.decode(errors="replace"))
-        return data.decode(errors="replace") if answer.status != 404 else ""
+            response.close()
+            hint = "The response was discarded. Check that this address is the cluster's API server."
+            raise Unreachable(f"{self._url}{path} returned more than {LARGEST_OUTPUT >> 20} MiB", hint=hint)
+        if response.status > 299 and response.status != 404:
+            raise ApiError(response.status, f"{method} {path}", data.decode(errors="replace"))
+        return data.decode(errors="replace") if response.status != 404 else ""
 
-    def get(self, path: str) -> Any:
-        """An object, or None if there is none."""
-        text = self.request("GET", path)
-        return json.loads(text) if text else None
+    def close(self) -> None:
+        self._pool.clear()
 
-    def items(self, path: str, *, accept: str = JSON) -> Iterator[dict[str, Any]]:
-        """Every object of a list, page by page."""
-        more = ""
+
+class TunneledApi(BaseApi):
+    """The API as kubectl on a control-plane node reaches it, through SSH; safe to use from several threads.
+
+    After a failure, it reconnects through the next node and repeats the request, so requests must be idempotent.
+    """
+
+    def __init__(self, nodes: Sequence[Node]) -> None:
+        self._nodes = deque(nodes)
+        self._api: Api | None = None
+        self._resources = ExitStack()
+        self._lock = threading.Lock()
+
+    def request(self, method: str, path: str, body: object = None, *, accept: str = JSON) -> str:
+        deadline = inf
         while True:
-            query = f"{'&' if '?' in path else '?'}limit={PAGE}&continue={quote(more)}"
-            page = json.loads(self.request("GET", path + query, accept=accept))
-            yield from page["items"]
-            more = page["metadata"].get("continue", "")
-            if not more:
-                return
+            with self._lock:
+                api = self._api = self._api or first_answer([*self._nodes], self._connect)
+            try:
+                return api.request(method, path, body, accept=accept, timeout=TUNNEL_TIMEOUT)
+            except (ApiError, Unreachable) as error:
+                # To an eviction, these statuses mean that a PodDisruptionBudget or a webhook has rejected it.
+                if isinstance(error, ApiError) and (method == "POST" or error.status not in UNAVAILABLE):
+                    raise
+                with self._lock:
+                    if self._api is api:
+                        self.close()
+                deadline = min(deadline, monotonic() + scaled(RECONNECT_TIMEOUT))
+                if monotonic() >= deadline:
+                    raise
+                sleep(PAUSE)
+
+    def _connect(self, node: Node) -> Api:
+        self._nodes.rotate(-1)  # the next attempt starts with the node after this one
+        connection = self._resources.enter_context(connect(node))
+        kubeconfig = read_files(connection, [ADMIN_CONF], timeout=TIMEOUT)[ADMIN_CONF].decode(errors="replace")
+        cluster = YAML(typ="safe").load(kubeconfig)["clusters"][0]["cluster"]
+        server = urlsplit(cluster["server"])
+        tunnel = self._resources.enter_context(connection.tunnel(server.port or 443, str(server.hostname)))
+        api = Api(Endpoint(*tunnel), tls_context(kubeconfig), name=cluster.get("tls-server-name", server.hostname))
+        return self._resources.enter_context(closing(api))
+
+    def close(self) -> None:
+        """Close the tunnel; the next request opens a new one."""
+        self._api = None
+        self._resources.close()
+
+
+@cache
+def tunneled_api(nodes: tuple[Node, ...]) -> TunneledApi:
+    """Return the client that the whole process shares. It works even if this machine cannot reach the endpoint."""
+    api = TunneledApi(nodes)
+    atexit.register(api.close)
+    return api
 
 
 def admin_api(cluster: Cluster) -> Api:
-    """The API through the cluster's endpoint, with the administrator's credentials from a node."""
+    """Connect directly to the cluster's endpoint, with the admin credentials from a node."""
     return Api(cluster.endpoint, tls_context(read_from_any(cluster, ADMIN_CONF)))
 
 
@@ -290,26 +368,13 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
     return body
 
 
-def kubectl(
-    cluster: Cluster,
-    *words: str,
-    names: Sequence[str] = (),
-    each: Sequence[str] = (),
-    stdin: str = "",
-    timeout: float = 30.0,
-) -> str:
-    """Run kubectl on the first control-plane node that answers; its keys stay there.
-
-    `names` of objects come last, and none is taken for an option. With `each`, it runs once for each of these names, at
-    the same time.
-    """
-    at_once = ("xargs", "--max-args=1", f"--max-procs={len(each)}") if each else ()
-    given = "\n".join(each) if each else stdin
-    command = [*at_once, *KUBECTL, *words, *(("--", *names) if names or each else ())]
+def kubectl(cluster: Cluster, *words: str, names: Sequence[str] = (), stdin: str = "", timeout: float = 30.0) -> str:
+    """Run kubectl on the first reachable control-plane node. Object `names` come last and are never read as options."""
+    command = [*KUBECTL, *words, *(("--", *names) if names else ())]
 
     def run(node: Node) -> Completed:
         with connect(node) as connection:
-            return connection.run(command, stdin=given.encode(), sudo=True, timeout=timeout)
+            return connection.run(command, stdin=stdin.encode(), sudo=True, timeout=timeout)
 
     done = first_answer(cluster.control_plane, run)
     if done.rc:

@@ -28,9 +28,14 @@ def scaled(seconds: float) -> float:
     return seconds * _scale.get()
 
 
-def wait_for(look: Callable[[], T], enough: Callable[[T], bool], *, timeout: float, pause: float = PAUSE) -> T:
-    """Call `look` until its result is enough or the scaled timeout expires, and return the last result."""
-    end = monotonic() + scaled(timeout)
-    while not enough(seen := look()) and monotonic() < end:
+def wait_for(
+    look: Callable[[], T], enough: Callable[[T], bool], *, timeout: float, pause: float = PAUSE, exact: bool = False
+) -> T:
+    """Call `look` until its result is enough or the timeout expires, and return the last result.
+
+    The timeout is scaled unless it is `exact`, as one from the command line is.
+    """
+    deadline = monotonic() + (timeout if exact else scaled(timeout))
+    while not enough(result := look()) and monotonic() < deadline:
         sleep(pause)
-    return seen
+    return result

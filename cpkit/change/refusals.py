@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from cpkit.change.components import KUBERNETES, component_on_node, emulated_minor
 from cpkit.change.kubelets import UNITS, drainable, runs_pods
-from cpkit.change.workloads import ClosedBudget, Pod, budgets_on, read_closed_budgets, read_pods
+from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_pods
 from cpkit.errors import Refused, Unreachable
 from cpkit.health.runtime import kept_runtimes, other_provider
 from cpkit.inventory.cluster import Cluster
@@ -38,7 +38,7 @@ def refuse_bare_pods(pods: Iterable[Pod], nodes: Collection[str]) -> Iterator[Re
     """Pods without a controller on Nodes that are to be drained: kubectl does not evict them."""
     bare: dict[tuple[str, str], list[str]] = {}
     for pod in pods:
-        if pod.node in nodes and not pod.controller and pod.phase not in {"Succeeded", "Failed"}:
+        if pod.node in nodes and pod.bare:
             bare.setdefault((pod.node, pod.namespace), []).append(pod.name)
     for (node, namespace), names in bare.items():
         text = f"it cannot be drained: no controller would start {join(names)} of {namespace} again elsewhere"
@@ -51,8 +51,9 @@ def plan_drain(cluster: Cluster, snapshot: Snapshot, nodes: Collection[str]) -> 
     serving = drainable(snapshot, nodes)
     if not serving:
         return ()
-    raise_refusals([*refuse_bare_pods(read_pods(cluster), serving)], "kubectl get pods --all-namespaces --output wide")
-    return budgets_on(read_closed_budgets(cluster), serving)
+    pods = [*read_pods(cluster, serving)]
+    raise_refusals([*refuse_bare_pods(pods, serving)], "kubectl get pods --all-namespaces --output wide")
+    return read_closed_budgets(cluster, pods)
 
 
 def require_one_etcd(cluster: Cluster) -> None:

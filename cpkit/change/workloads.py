@@ -1,32 +1,53 @@
 """Read the Pods, workloads and PodDisruptionBudgets that a drain affects."""
 
-import json
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlencode
 
 from cpkit.inventory.cluster import Cluster
-from cpkit.kube import kubectl
+from cpkit.kube import METADATA_LIST, tunneled_api
 
-CONTROLLER = ".metadata.ownerReferences[?(@.controller==true)]"
+MIRROR = "kubernetes.io/config.mirror"  # the annotation of a static Pod's copy in the API
+FINISHED = {"Succeeded", "Failed"}
+WORKLOADS = {
+    "replicasets": "/apis/apps/v1",
+    "statefulsets": "/apis/apps/v1",
+    "daemonsets": "/apis/apps/v1",
+    "replicationcontrollers": "/api/v1",
+}
 
 
 @dataclass(frozen=True)
 class Pod:
-    """A Pod as a drain sees it."""
+    """The fields of a Pod that matter to a drain."""
 
     namespace: str
     name: str
-    node: str  # empty until it is scheduled
+    node: str
     controller: str  # the UID of its controller, if it has one
     phase: str
-    grace: str  # terminationGracePeriodSeconds
+    uid: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict)
+    grace: int = 0  # terminationGracePeriodSeconds
+    ready: bool = False
+    terminating: bool = False
+    stays: bool = False  # a drain skips static Pods, and DaemonSet Pods that have not finished
+
+    @property
+    def bare(self) -> bool:
+        """Whether evicting the Pod would end it for good, because no controller would recreate it."""
+        return not (self.controller or self.stays or self.phase in FINISHED)
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
 
 
 @dataclass(frozen=True)
 class Workload:
     """A built-in controller that keeps a number of Pods running."""
 
+    path: str  # in the API
     uid: str
     kind: str
     name: str
@@ -51,49 +72,68 @@ class ClosedBudget:
         return f"PodDisruptionBudget {self.namespace}/{self.name} blocks the eviction of {self.pod} from {self.node}"
 
 
-def read_columns(cluster: Cluster, kinds: str, *columns: str) -> list[list[str]]:
-    """Read only some fields, because the whole objects are gigabytes in a large cluster."""
-    row = '{"\\t"}'.join(columns)
-    wanted = f'--output=jsonpath={{range .items[*]}}{row}{{"\\n"}}{{end}}'
-    return [line.split("\t") for line in kubectl(cluster, "get", kinds, "--all-namespaces", wanted).splitlines()]
+def read_pods(cluster: Cluster, nodes: Collection[str] | None = None, selector: str = "") -> Iterator[Pod]:
+    """Yield the Pods on the given nodes, or on all nodes, that match a label selector."""
+    api = tunneled_api(cluster.control_plane)
+    for fields in ["spec.nodeName!="] if nodes is None else [f"spec.nodeName={node}" for node in nodes]:
+        query = urlencode({"fieldSelector": fields, "labelSelector": selector})
+        yield from map(_parse_pod, api.items(f"/api/v1/pods?{query}"))
 
 
-def read_pods(cluster: Cluster) -> list[Pod]:
-    columns = ("{.spec.nodeName}", f"{{{CONTROLLER}.uid}}", "{.status.phase}", "{.spec.terminationGracePeriodSeconds}")
-    return [Pod(*row) for row in read_columns(cluster, "pods", "{.metadata.namespace}", "{.metadata.name}", *columns)]
+def _parse_pod(pod: Mapping[str, Any]) -> Pod:
+    metadata, spec, status = pod["metadata"], pod["spec"], pod["status"]
+    owner: Mapping[str, str] = next((ref for ref in metadata.get("ownerReferences", ()) if ref.get("controller")), {})
+    phase, daemon = status.get("phase", ""), (owner.get("apiVersion"), owner.get("kind")) == ("apps/v1", "DaemonSet")
+    return Pod(
+        namespace=metadata["namespace"],
+        name=metadata["name"],
+        node=spec["nodeName"],
+        controller=owner.get("uid", ""),
+        phase=phase,
+        uid=metadata["uid"],
+        labels=metadata.get("labels", {}),
+        grace=spec.get("terminationGracePeriodSeconds", 0),
+        ready=("Ready", "True") in [(state["type"], state["status"]) for state in status.get("conditions", ())],
+        terminating="deletionTimestamp" in metadata,
+        stays=MIRROR in metadata.get("annotations", {}) or (daemon and phase not in FINISHED),
+    )
 
 
-def read_workloads(cluster: Cluster) -> list[Workload]:
-    kinds = "replicasets,replicationcontrollers,statefulsets,daemonsets"
-    columns = ("{.metadata.uid}", "{.kind}", "{.metadata.name}", "{.metadata.namespace}")
-    # DaemonSets have the second field of each pair.
-    numbers = ("{.spec.replicas}{.status.desiredNumberScheduled}", "{.status.readyReplicas}{.status.numberReady}")
-    rows = read_columns(cluster, kinds, *columns, *numbers)
+def find_workloads(cluster: Cluster, uids: Collection[str]) -> list[str]:
+    """Return the API paths of the workloads with these UIDs."""
     return [
-        Workload(uid, kind, name, namespace, int(wanted or 0), int(ready or 0))
-        for uid, kind, name, namespace, wanted, ready in rows
+        f"{group}/namespaces/{workload['metadata']['namespace']}/{resource}/{workload['metadata']['name']}"
+        for resource, group in WORKLOADS.items()
+        if uids
+        for workload in tunneled_api(cluster.control_plane).items(f"{group}/{resource}", accept=METADATA_LIST)
+        if workload["metadata"]["uid"] in uids
     ]
 
 
-def read_closed_budgets(cluster: Cluster) -> list[ClosedBudget]:
-    """List the budgets that would block an eviction now, once for each node on which they protect a Pod."""
-    listed = json.loads(kubectl(cluster, "get", "poddisruptionbudgets", "--all-namespaces", "--output=json"))["items"]
-    by_namespace: dict[str, list[Mapping[str, Any]]] = {}
-    for budget in filter(_is_closed, listed):
+def read_workloads(cluster: Cluster, paths: Iterable[str]) -> Iterator[Workload]:
+    """Yield the workloads at these API paths that still exist."""
+    for path in paths:
+        if workload := tunneled_api(cluster.control_plane).get(path):
+            metadata, status = workload["metadata"], workload["status"]
+            # DaemonSets have the second field of each pair.
+            wanted = workload["spec"].get("replicas", status.get("desiredNumberScheduled", 0))
+            ready = status.get("readyReplicas", status.get("numberReady", 0))
+            yield Workload(
+                path, metadata["uid"], workload["kind"], metadata["name"], metadata["namespace"], wanted, ready
+            )
+
+
+def read_closed_budgets(cluster: Cluster, pods: Iterable[Pod]) -> tuple[ClosedBudget, ...]:
+    """List the budgets that would block the eviction of one of the Pods now, once for each node."""
+    by_namespace: dict[str, list[dict[str, Any]]] = {}
+    for budget in filter(_is_closed, tunneled_api(cluster.control_plane).items("/apis/policy/v1/poddisruptionbudgets")):
         by_namespace.setdefault(budget["metadata"]["namespace"], []).append(budget)
-    if not by_namespace:
-        return []
-    fields = [".metadata.namespace", ".metadata.name", ".spec.nodeName", ".metadata.labels", ".status.phase"]
-    fields += [".metadata.deletionTimestamp", f"{CONTROLLER}.kind", '.status.conditions[?(@.type=="Ready")].status']
     closed: dict[tuple[str, str, str], str] = {}
-    for row in read_columns(cluster, "pods", *(f"{{{field}}}" for field in fields)):
-        namespace, pod, node, labels, phase, terminating, controller, ready = row
-        if phase != "Running" or terminating or controller in {"DaemonSet", "Node"}:
-            continue
-        for budget in by_namespace.get(namespace, ()):
-            if _protects(budget, json.loads(labels or "{}"), ready=ready == "True"):
-                closed.setdefault((namespace, budget["metadata"]["name"], node), pod)
-    return [ClosedBudget(*key, pod) for key, pod in closed.items()]
+    for pod in pods if by_namespace else ():
+        for budget in by_namespace.get(pod.namespace, ()):
+            if _protects(budget, pod):
+                closed.setdefault((pod.namespace, budget["metadata"]["name"], pod.node), pod.name)
+    return tuple(ClosedBudget(*key, pod) for key, pod in closed.items())
 
 
 def budgets_on(budgets: Sequence[ClosedBudget], nodes: Collection[str]) -> tuple[ClosedBudget, ...]:
@@ -106,12 +146,14 @@ def _is_closed(budget: Mapping[str, Any]) -> bool:
     return not status.get("disruptionsAllowed") and status.get("observedGeneration") == budget["metadata"]["generation"]
 
 
-def _protects(budget: Mapping[str, Any], labels: Mapping[str, str], *, ready: bool) -> bool:
+def _protects(budget: Mapping[str, Any], pod: Pod) -> bool:
     """Whether a closed budget applies to a Pod, by the rules of the eviction API."""
+    if pod.phase != "Running" or pod.terminating or pod.stays:
+        return False
     spec, status = budget["spec"], budget["status"]
     enough = status["currentHealthy"] >= status["desiredHealthy"] > 0
-    exempt = not ready and (enough or spec.get("unhealthyPodEvictionPolicy") == "AlwaysAllow")
-    return not exempt and _selects(spec.get("selector"), labels)
+    exempt = not pod.ready and (enough or spec.get("unhealthyPodEvictionPolicy") == "AlwaysAllow")
+    return not exempt and _selects(spec.get("selector"), pod.labels)
 
 
 def _selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bool:

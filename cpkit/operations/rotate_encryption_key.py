@@ -20,7 +20,7 @@ from cpkit.change.rolling import Pass, stop_after_node
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.etcd.client import Row, range_end, resource_prefix
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
-from cpkit.kube import CONNECTIONS, Api, ApiError, admin_api, monitor_api
+from cpkit.kube import CONNECTIONS, METADATA_LIST, Api, ApiError, admin_api, monitor_api
 from cpkit.pki.authorities import ENCRYPTION
 from cpkit.pki.encryption_config import (
     PROVIDER,
@@ -55,7 +55,6 @@ ENCRYPTED = re.compile(rb"k8s:enc:(\w+):v\d+:([^:]+):")
 PLAIN = "(not encrypted)"
 # Only names leave the API server, never what a Secret holds.
 METADATA = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
-METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 RETRIES = 12
 RETRY_STATUSES = {409, 429, 500, 502, 503, 504}
 

@@ -1,6 +1,9 @@
 """Drains of Nodes in a real API, where no kubelet runs, and what is read from it before an upgrade."""
 
 import json
+import os
+import re
+import signal
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,8 +21,8 @@ from cpkit.change import kubelets
 from cpkit.change.drain import drain
 from cpkit.change.refusals import plan_drain
 from cpkit.change.rolling import Halt
-from cpkit.change.workloads import ClosedBudget, read_closed_budgets
-from cpkit.errors import CpkitError, Interrupted, Refused
+from cpkit.change.workloads import ClosedBudget, read_closed_budgets, read_pods
+from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
 from cpkit.operations.upgrade.api_facts import ApiFacts, advise, read_broken_conversions
@@ -27,6 +30,7 @@ from cpkit.output.progress import TextView
 from cpkit.versions import Version
 from cpkit.waiting import wait_for
 from tests.contract import control_plane
+from tests.contract.processes import free_port
 from tests.contract.sshd import Sshd
 from tests.unit.health_snapshots import captured
 
@@ -42,13 +46,17 @@ def api() -> Iterator[control_plane.Cluster]:
 
 
 @pytest.fixture
-def cluster(api: control_plane.Cluster, server: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """Reach the API server by kubectl over SSH, as on a node."""
+def cluster(api: control_plane.Cluster, server: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Reach the API server over SSH, with the kubeconfig of a node. The inventory's endpoint leads nowhere."""
+    (tmp_path / "admin.conf").write_text(api.kubeconfig.read_text())
+    monkeypatch.setattr(kube, "ADMIN_CONF", str(tmp_path / "admin.conf"))
     monkeypatch.setattr(kube, "KUBECTL", (str(api.kubectl_path), f"--kubeconfig={api.kubeconfig}"))
     (tmp_path / "hosts.yml").write_text("control_plane: {hosts: {cp1: {ansible_host: 127.0.0.1}}}\n")
     (tmp_path / "group_vars").mkdir()
     (tmp_path / "group_vars/all.yml").write_text("cluster_name: prod\ncluster_endpoint: 127.0.0.1\n")
-    return replace(load_inventory(tmp_path / "hosts.yml"), control_plane=(server.node(),))
+    cluster = replace(load_inventory(tmp_path / "hosts.yml"), control_plane=(server.node(),))
+    yield cluster
+    kube.tunneled_api(cluster.control_plane).close()
 
 
 def pod(name: str, node: str, *, owner: dict[str, Any] | None = None) -> str:
@@ -85,8 +93,10 @@ def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.C
         plan_drain(cluster, captured("healthy"), ["wk1"])
     assert refused.value.node == "wk1"
     assert "kubectl delete pod --namespace default bare owned\n" in refused.value.hint
-    with pytest.raises(Refused, match="default/bare, default/owned"):  # so kubectl says as well
+    with pytest.raises(Refused, match=r"default/bare, default/owned$"):
         drain(cluster, ["wk1"], TextView())
+    assert pod_exists(api, "web-1"), "nothing is evicted"
+    assert not is_cordoned(api, "wk1")
 
 
 def create_budget(api: control_plane.Cluster, name: str, selector: dict[str, Any], **status: int) -> None:
@@ -115,7 +125,7 @@ def test_budgets_that_allow_no_eviction_are_named_before_a_drain(api: control_pl
     create_budget(api, "open", {"matchLabels": {"app": "cache"}}, disruptionsAllowed=1)
     create_budget(api, "outdated", {"matchLabels": {"app": "cache"}}, observedGeneration=0)
     create_budget(api, "waiting", {"matchLabels": {"app": "cache"}}, currentHealthy=1)
-    assert set(read_closed_budgets(cluster)) == {
+    assert set(read_closed_budgets(cluster, read_pods(cluster))) == {
         ClosedBudget("default", "labelled", "wk2", "db-0"),
         ClosedBudget("default", "expressed", "wk2", "queue-0"),
         ClosedBudget("default", "waiting", "wk2", "cache-0"),
@@ -144,11 +154,10 @@ def pod_exists(api, name):
 def test_a_drain_waits_for_an_operator_to_open_its_budget_after_the_cordon(api, cluster, monkeypatch):
     protected_node(api, "store")
     attempts, evict = [], draining._evict
-    monkeypatch.setattr(draining, "ATTEMPT_TIMEOUT", 1.0)
     monkeypatch.setattr(draining, "_evict", lambda *words: attempts.append(evict(*words)) or attempts[-1])
     with ThreadPoolExecutor() as pool:
         done = pool.submit(drain, cluster, ["store"], TextView(), timeout=120)
-        assert wait_for(lambda: attempts, bool, timeout=60)[0], "the first attempt is blocked"
+        assert any(wait_for(lambda: attempts, bool, timeout=60)[0].values()), "the first attempt is blocked"
         assert is_cordoned(api, "store")
         assert pod_exists(api, "store")
         api.kubectl("delete", "poddisruptionbudget", "store")
@@ -169,13 +178,124 @@ def test_a_timeout_evicts_nothing_and_uncordons_only_what_cpkit_cordoned(api, cl
     assert (is_cordoned(api, "held"), is_cordoned(api, "parked")) == (False, True)
 
 
-def test_ctrl_c_ends_the_wait_for_a_budget_and_uncordons(api, cluster, monkeypatch):
+def test_ctrl_c_ends_the_wait_for_a_budget_and_uncordons(api, cluster):
     protected_node(api, "halted")
-    monkeypatch.setattr(draining, "ATTEMPT_TIMEOUT", 1.0)
     with pytest.raises(Interrupted):
         drain(cluster, ["halted"], TextView(), halt=Halt(asked=True))
     assert pod_exists(api, "halted")
     assert not is_cordoned(api, "halted")
+
+
+def owner_reference(kind, api_version="apps/v1"):
+    return {"apiVersion": api_version, "kind": kind, "name": kind.lower(), "uid": "7-8", "controller": True}
+
+
+def create_pod(api, name, node, owner=None, *, phase="", grace=0, **metadata):
+    document = json.loads(pod(name, node, owner=owner))
+    document["metadata"] |= metadata
+    document["spec"]["terminationGracePeriodSeconds"] = grace
+    document["spec"]["volumes"] = [{"name": "scratch", "emptyDir": {}}]
+    api.kubectl("create", "--filename=-", stdin=json.dumps(document))
+    if phase:
+        api.kubectl("patch", "pod", name, "--subresource=status", f"--patch={json.dumps({'status': {'phase': phase}})}")
+
+
+def pods_on(api, node):
+    listed = api.kubectl("get", "pods", f"--field-selector=spec.nodeName={node}", "-o=jsonpath={..metadata.name}")
+    return {name.removeprefix(f"{node}-") for name in listed.split()}
+
+
+def test_a_drain_evicts_the_same_pods_as_kubectl(api, cluster, monkeypatch):
+    monkeypatch.setattr(kube, "PAGE", 2)
+    template = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "agent", "image": "agent:1"}]}}
+    spec = {"selector": {"matchLabels": {"a": "b"}}, "template": template}
+    daemon_set = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "daemonset"}, "spec": spec}
+    api.kubectl("create", "--filename=-", stdin=json.dumps(daemon_set))
+    for node in ("ours", "theirs"):
+        create_node(api, node)
+        create_pod(api, f"{node}-web", node, owner_reference("ReplicaSet"))
+        create_pod(api, f"{node}-daemon", node, owner_reference("DaemonSet"))
+        create_pod(api, f"{node}-failed-daemon", node, owner_reference("DaemonSet"), phase="Failed")
+        create_pod(api, f"{node}-custom-daemon", node, owner_reference("DaemonSet", "example.org/v1"))
+        create_pod(api, f"{node}-static", node, annotations={"kubernetes.io/config.mirror": "1"})
+        create_pod(api, f"{node}-finished", node, phase="Succeeded")
+        create_pod(api, f"{node}-operator", node, labels={"app": "operator"})
+    drain(cluster, ["ours"], TextView(), selector="app!=operator")
+    api.kubectl("drain", "theirs", "--ignore-daemonsets", "--delete-emptydir-data", "--pod-selector=app!=operator")
+    assert pods_on(api, "ours") == pods_on(api, "theirs") == {"daemon", "static", "operator"}
+
+
+def test_a_blocked_pod_does_not_hold_up_the_others(api, cluster):
+    protected_node(api, "blocked")
+    create_pod(api, "blocked-web", "blocked", owner_reference("ReplicaSet"))
+    create_budget(api, "second", {"matchLabels": {"app": "blocked"}})  # the API server responds with 500 to two budgets
+    with pytest.raises(Refused, match="default/second"):
+        drain(cluster, ["blocked"], TextView(), timeout=1)
+    assert pods_on(api, "blocked") == {"blocked"}
+
+
+def test_a_drain_waits_for_the_evicted_pod_but_not_for_a_new_one_with_its_name(api, cluster):
+    create_node(api, "slow")
+    create_pod(api, "slow-db", "slow", owner_reference("StatefulSet"), grace=600)  # no kubelet confirms its end
+    with pytest.raises(Refused, match="default/slow-db"):
+        drain(cluster, ["slow"], TextView(), timeout=1)
+    assert api.kubectl("get", "pod", "slow-db", "--output=jsonpath={.metadata.deletionTimestamp}")
+
+    def recreate(_text):
+        api.kubectl("delete", "pod", "slow-db", "--force", "--grace-period=0")
+        create_pod(api, "slow-db", "slow", owner_reference("StatefulSet"))
+
+    drain(cluster, ["slow"], SimpleNamespace(status=recreate), timeout=60)
+    assert pods_on(api, "slow") == {"db"}
+
+
+def test_an_eviction_spares_a_new_pod_with_the_same_name(api, cluster):
+    create_pod(api, "reused-db", "reused", owner_reference("StatefulSet"), phase="Running")
+    (current,) = read_pods(cluster, ["reused"])
+    assert draining._evict(cluster, [replace(current, uid="earlier")])["earlier"]
+    assert pods_on(api, "reused") == {"db"}
+
+
+def relays(server):
+    return set(server.commands("python3\0-ISc"))
+
+
+def test_requests_share_one_tunnel_and_skip_a_node_that_is_down(api, cluster, server):
+    cluster = replace(cluster, control_plane=(server.node(port=free_port()), server.node()))
+    create_node(api, "shared")
+    others = relays(server)
+    draining.note_ready_pods(cluster, ["shared"])
+    (tunnel,) = relays(server) - others
+    drain(cluster, ["shared"], TextView())
+    assert is_cordoned(api, "shared")
+    draining.uncordon(cluster, ["shared", "deleted"])
+    draining.require_evicted_back(cluster)
+    assert not is_cordoned(api, "shared")
+    assert relays(server) - others == {tunnel}
+    kube.tunneled_api(cluster.control_plane).close()
+
+
+def test_a_drain_continues_after_the_api_was_unreachable(api, cluster, server, monkeypatch):
+    monkeypatch.setattr(kube, "RECONNECT_TIMEOUT", 0.5)
+    create_node(api, "outage")
+    create_pod(api, "outage-web", "outage", owner_reference("ReplicaSet"))
+    admin_conf, rounds = Path(kube.ADMIN_CONF), []
+
+    def interrupt_the_first_round(text):
+        rounds.append(text)
+        admin_conf.write_text(api.kubeconfig.read_text())
+        if len(rounds) == 1:
+            admin_conf.write_text(re.sub(r"127.0.0.1:\d+", f"127.0.0.1:{free_port()}", api.kubeconfig.read_text()))
+            kube.tunneled_api(cluster.control_plane).close()
+            with pytest.raises(Unreachable):
+                list(read_pods(cluster))
+
+    drain(cluster, ["outage"], SimpleNamespace(status=interrupt_the_first_round), timeout=120)
+    assert (len(rounds), pods_on(api, "outage")) == (2, set())
+    for pid in relays(server):  # as when the node reboots
+        os.kill(pid, signal.SIGKILL)
+    draining.uncordon(cluster, ["outage"])
+    assert not is_cordoned(api, "outage")
 
 
 def test_no_other_node_is_drained_while_evicted_pods_are_missing(

@@ -79,7 +79,7 @@ def endless(tmp_path: Path) -> Iterator[Endpoint]:
 def test_an_api_that_answers_without_end_is_cut_off(endless: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kube, "LARGEST_OUTPUT", 2 * MIB)
     api = kube.Api(endless, ssl.create_default_context(cadata=AUTHORITY.certificate_pem))
-    with pytest.raises(Unreachable, match=rf"^https://{endless}/api/v1/nodes.* answers with more than 2 MiB$"):
+    with pytest.raises(Unreachable, match=rf"^https://{endless}/api/v1/nodes.* returned more than 2 MiB$"):
         list(api.items("/api/v1/nodes"))
 
 

@@ -13,7 +13,7 @@ from cpkit.inventory.load import load_inventory
 from cpkit.operations.lab.web import import_images
 from cpkit.versions import version_table
 from tests.e2e.cluster import bootstrap, wait_until
-from tests.e2e.lab import TIMEOUT, run_cpkit
+from tests.e2e.lab import TIMEOUT, cpkit
 
 pytestmark = pytest.mark.long(minutes=16)
 
@@ -58,17 +58,11 @@ webhooks:
 def cluster(make_lab, tmp_path_factory):
     lab = make_lab(nodes=3, balancers=1, workers=2, addons=False)
     cluster = bootstrap(lab, tmp_path_factory.mktemp("drain"))
-    assert run_cpkit("lab", "web", lab.name, timeout=TIMEOUT).returncode == Exit.OK
+    cpkit("lab", "web", lab.name)
     image = fetch(Target(AGNHOST, version_table().agnhost, host_arch())).binaries[0].path
     import_images(load_inventory(lab.inventory).control_plane[-1:], image)
     cluster.kubectl("create", "namespace", "storage")
     return cluster
-
-
-def cpkit(cluster, *words, code=Exit.OK):
-    done = run_cpkit(*words, "-i", cluster.lab.name, timeout=TIMEOUT)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done
 
 
 def add_storage(cluster, node):
@@ -90,7 +84,7 @@ def cordoned(cluster):
 
 
 def members(cluster):
-    return len(json.loads(cpkit(cluster, "etcd", "members", "-o", "json").stdout)["members"])
+    return len(cluster.lab.json("etcd", "members")["members"])
 
 
 @contextmanager
@@ -114,9 +108,9 @@ def storage_operator(cluster, node):
 
 def test_a_drain_timeout_leaves_etcd_membership_and_the_pod_alone(cluster):
     pod = add_storage(cluster, "cp3")
-    planned = cpkit(cluster, "node", "remove", "cp3", "--dry-run", "-o", "json").stdout.splitlines()[-1]
-    assert [(budget["name"], budget["node"]) for budget in json.loads(planned)["budgets"]] == [("storage-cp3", "cp3")]
-    done = cpkit(cluster, "node", "remove", "cp3", "--yes", "--drain-timeout=5", code=Exit.REFUSED)
+    planned = cluster.lab.json("node", "remove", "cp3", "--dry-run")
+    assert [(budget["name"], budget["node"]) for budget in planned["budgets"]] == [("storage-cp3", "cp3")]
+    done = cluster.lab.cpkit("node", "remove", "cp3", "--yes", "--drain-timeout=5", code=Exit.REFUSED)
     assert "storage/storage-cp3" in done.stderr.partition("Error: ")[2]
     assert (members(cluster), cordoned(cluster), storage_pods(cluster, "cp3")) == (3, "", pod)
 
@@ -124,16 +118,16 @@ def test_a_drain_timeout_leaves_etcd_membership_and_the_pod_alone(cluster):
 def test_an_unhealthy_control_plane_node_is_drained_before_its_member_is_removed(cluster):
     cluster.lab.on("cp3", "systemctl stop kube-scheduler")
     with storage_operator(cluster, "cp3") as operator:
-        cpkit(cluster, "node", "remove", "cp3", "--yes")
+        cluster.lab.cpkit("node", "remove", "cp3", "--yes")
     assert operator.result() == 3
-    cpkit(cluster, "node", "remove", "cp2", "--yes")  # one node is enough for the rest
+    cluster.lab.cpkit("node", "remove", "cp2", "--yes")  # one node is enough for the rest
     assert (members(cluster), cluster.control_plane, storage_pods(cluster, "cp3")) == (1, ("cp1",), "")
     cluster.wait_until_healthy()
 
 
 def test_an_upgrade_stops_at_a_budget_or_at_rejected_pods_and_resumes(cluster):
     pod = add_storage(cluster, "wk1")
-    plan = json.loads(cpkit(cluster, "upgrade", "plan", "--to", NEWEST, "-o", "json").stdout)
+    plan = cluster.lab.json("upgrade", "plan", "--to", NEWEST)
     assert [(budget["name"], budget["node"]) for budget in plan["budgets"]] == [("storage-wk1", "wk1")]
     upgrade = ("upgrade", "rolling", "--to", NEWEST, "--no-backup", "--yes")
 
@@ -142,7 +136,7 @@ def test_an_upgrade_stops_at_a_budget_or_at_rejected_pods_and_resumes(cluster):
         return [node["metadata"]["name"] for node in nodes if NEWEST in node["status"]["nodeInfo"]["kubeletVersion"]]
 
     with cluster.requests_to_service("cp1") as requests:
-        cpkit(cluster, *upgrade, "--drain-timeout=45", code=Exit.REFUSED)
+        cluster.lab.cpkit(*upgrade, "--drain-timeout=45", code=Exit.REFUSED)
         assert (upgraded(), cordoned(cluster), storage_pods(cluster, "wk1")) == (["cp1"], "", pod)
 
         # Both replicas are on wk2 now. Move one back, so that the next drain of wk1 evicts it.
@@ -151,12 +145,12 @@ def test_an_upgrade_stops_at_a_budget_or_at_rejected_pods_and_resumes(cluster):
         assert {pod.split()[1] for pod in cluster.pods().values()} == {"wk1", "wk2"}
         cluster.kubectl("create", "--filename=-", stdin=WEBHOOK)
         with storage_operator(cluster, "wk1") as operator:
-            cpkit(cluster, *upgrade, "--drain-timeout=45", code=Exit.FAILED)
+            cluster.lab.cpkit(*upgrade, "--drain-timeout=45", code=Exit.FAILED)
         operator.result()
         assert (upgraded(), len(cluster.pods())) == (["cp1", "wk1"], 1), "wk2 keeps the last replica"
 
         cluster.kubectl("delete", "validatingwebhookconfiguration", "guard")
-        cpkit(cluster, *upgrade)
+        cluster.lab.cpkit(*upgrade)
     assert (upgraded(), cordoned(cluster), len(cluster.pods())) == (["cp1", "wk1", "wk2"], "", 2)
     assert storage_pods(cluster, "wk1") not in {"", pod}
     assert requests.answered
@@ -166,9 +160,9 @@ def test_an_upgrade_stops_at_a_budget_or_at_rejected_pods_and_resumes(cluster):
 def test_a_worker_with_a_closed_budget_is_removed_and_can_join_again(cluster):
     add_storage(cluster, "wk2")
     with storage_operator(cluster, "wk2") as operator:
-        cpkit(cluster, "node", "remove", "wk2", "--yes")
+        cluster.lab.cpkit("node", "remove", "wk2", "--yes")
     operator.result()
     assert cluster.workers == ("wk1",)
-    cpkit(cluster, "node", "add", "--worker", f"wk2={cluster.lab.address('wk2')}", "--yes")
+    cluster.lab.cpkit("node", "add", "--worker", f"wk2={cluster.lab.address('wk2')}", "--yes")
     assert cluster.workers == ("wk1", "wk2")
     cluster.wait_until_healthy()

@@ -48,7 +48,7 @@ def test_an_upgrade_does_not_begin_while_a_worker_does_not_answer() -> None:
 @pytest.mark.parametrize("drains", [True, False])
 def test_a_bare_pod_refuses_an_upgrade_and_a_closed_budget_only_warns(monkeypatch, drains):
     """Both matter only if the run upgrades the kubelets."""
-    pods = [Pod("shop", name, "wk1", controller, "Running", "30") for name, controller in (("bare", ""), ("web", "1"))]
+    pods = [Pod("shop", name, "wk1", controller, "Running") for name, controller in (("bare", ""), ("web", "1"))]
     budgets = [ClosedBudget("shop", "db", "wk1", "db-0"), ClosedBudget("shop", "db", "elsewhere", "db-1")]
     monkeypatch.setattr(plan, "collect", lambda _cluster: captured("healthy"))
     monkeypatch.setattr(plan, "read_api_facts", lambda _cluster: ApiFacts(pods=pods, budgets=budgets))

@@ -7,10 +7,10 @@ from itertools import chain
 from typing import Any
 
 from cpkit.change.refusals import Refusal
-from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_columns, read_pods
+from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_pods
 from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Cluster, Endpoint
-from cpkit.kube import Api, admin_api
+from cpkit.kube import Api, admin_api, kubectl
 from cpkit.ssh import connect
 from cpkit.versions import Version
 
@@ -27,7 +27,7 @@ class ApiFacts:
     """What the API tells of Pods, kubelets and clients; empty where it did not answer."""
 
     kubelets: Mapping[str, Version] = field(default_factory=dict)
-    pods: Sequence[Pod] = ()
+    pods: Sequence[Pod] = ()  # only those without a controller
     budgets: Sequence[ClosedBudget] = ()
     webhooks: Sequence[str] = ()  # that block Kubernetes itself
     conversions: Sequence[str] = ()  # CRDs whose objects cannot be read, as their webhook is gone
@@ -38,7 +38,8 @@ class ApiFacts:
 def read_api_facts(cluster: Cluster) -> ApiFacts:
     found: dict[str, Any] = {}
     try:
-        found["pods"], found["budgets"] = read_pods(cluster), read_closed_budgets(cluster)
+        found["pods"] = [pod for pod in read_pods(cluster) if pod.bare]
+        found["budgets"] = read_closed_budgets(cluster, read_pods(cluster))
         api = admin_api(cluster)
         found["kubelets"] = {node["metadata"]["name"]: _kubelet_version(node) for node in api.items("/api/v1/nodes")}
         kinds = ("validatingwebhookconfigurations", "mutatingwebhookconfigurations")
@@ -80,8 +81,10 @@ def blocking_webhooks(webhooks: Iterable[Mapping[str, Any]], ready: Collection[t
 
 def read_broken_conversions(cluster: Cluster, ready: Collection[tuple[str, str]]) -> list[str]:
     """CRDs with several versions whose conversion webhook has no ready endpoint."""
-    service = (f"{{.spec.conversion.webhook.clientConfig.service.{each}}}" for each in ("namespace", "name"))
-    rows = read_columns(cluster, "customresourcedefinitions", "{.metadata.name}", *service)
+    service = ".spec.conversion.webhook.clientConfig.service"  # selected on the node, because the schemas are large
+    row = f'{{.metadata.name}},{{{service}.namespace}},{{{service}.name}}{{"\\n"}}'
+    listed = kubectl(cluster, "get", "customresourcedefinitions", f"--output=jsonpath={{range .items[*]}}{row}{{end}}")
+    rows = [line.split(",") for line in listed.splitlines()]
     return [name for name, namespace, hook in rows if hook and (namespace, hook) not in ready]
 
 
