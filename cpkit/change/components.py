@@ -1,4 +1,4 @@
-"""The components of the control plane: in which order they change, and which versions run."""
+"""Control-plane components: which versions run, and in which order they change."""
 
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -14,7 +14,7 @@ Verb = Literal["Upgrade", "Finalize", "Roll back"]
 
 @dataclass(frozen=True)
 class Target:
-    """The versions that all nodes are to run."""
+    """The versions that all nodes should run."""
 
     kubernetes: Version
     etcd: Version
@@ -32,7 +32,7 @@ class Target:
         return "" if component == "etcd" else self.emulates
 
     def variables(self) -> dict[str, str]:
-        """The inventory's variables for these versions."""
+        """Return the inventory variables that select these versions."""
         return {
             "cluster_kubernetes_version": str(self.kubernetes),
             "cluster_emulated_version": self.emulates,
@@ -48,20 +48,20 @@ def format_version(version: str, emulates: str) -> str:
 
 
 def component_on_node(snapshot: Snapshot, node: str, component: str) -> Component:
-    """The versions of a component on a node; empty ones if the node did not answer."""
+    """Return a component's versions on a node. They are empty if the node did not respond."""
     host = snapshot.nodes[node].host
     return (host.components if host else {}).get(component, Component())
 
 
 def version_on_node(snapshot: Snapshot, node: str, component: str) -> Version | None:
-    """The version that runs, or that would be started if the component is down."""
-    found = component_on_node(snapshot, node, component)
-    version = found.running or found.selected
+    """Return the running version, or the one that would start if the component is down."""
+    state = component_on_node(snapshot, node, component)
+    version = state.running or state.selected
     return Version.parse(version) if version else None
 
 
 def running_versions(snapshot: Snapshot, *components: str) -> list[Version]:
-    """The known versions of these components on all nodes."""
+    """List the known versions of these components on all nodes."""
     versions = (version_on_node(snapshot, node, name) for node in snapshot.control_plane for name in components)
     return [version for version in versions if version]
 
@@ -69,32 +69,32 @@ def running_versions(snapshot: Snapshot, *components: str) -> list[Version]:
 def running_kubernetes(snapshot: Snapshot) -> list[Version]:
     versions = running_versions(snapshot, *KUBERNETES)
     if not versions:
-        raise Unreachable("the running Kubernetes version is unknown, as no node answered", hint="See: cpkit health")
+        raise Unreachable("cannot read the Kubernetes version: no node responded", hint="See: cpkit health")
     return versions
 
 
 def emulated_minor(snapshot: Snapshot) -> str:
-    """The minor that Kubernetes emulates on any node; empty when no upgrade waits to be finalized."""
+    """Return the minor version that any node emulates, or an empty string if no upgrade awaits finalization."""
     nodes = snapshot.control_plane
     return max((component_on_node(snapshot, node, name).emulates for node in nodes for name in KUBERNETES), default="")
 
 
 def upgrade_begun(snapshot: Snapshot) -> bool:
-    """Whether an upgrade was cut off: nodes differ, or one is still drained. One that waits to be finalized was not."""
+    """Whether an upgrade was interrupted: versions differ or a node is still drained, and no finalization is due."""
     nodes = (snapshot.kube_nodes or {}).values()
-    versions = {*map(str, running_versions(snapshot, KUBERNETES[0])), *(each.version for each in nodes if each.version)}
-    return not emulated_minor(snapshot) and (len(versions) > 1 or any(each.drained for each in nodes))
+    versions = {*map(str, running_versions(snapshot, KUBERNETES[0])), *(node.version for node in nodes if node.version)}
+    return not emulated_minor(snapshot) and (len(versions) > 1 or any(node.drained for node in nodes))
 
 
 def allowed_downgrade(snapshot: Snapshot) -> str:
-    """The minor that etcd may be downgraded to now; empty when no downgrade is enabled."""
+    """Return the minor version to which an etcd downgrade is enabled, or an empty string."""
     version = max((status.downgrade for status in snapshot.etcd.statuses.values()), default="")
     return ".".join(version.split(".")[:2])
 
 
 @dataclass(frozen=True)
 class Group:
-    """Components that change together, on all nodes before those of the next group."""
+    """Components that change together, on all nodes before the next group."""
 
     name: str
     components: tuple[str, ...]
@@ -105,50 +105,54 @@ class Group:
 
 @dataclass(frozen=True)
 class Round:
-    """A group that has something to do, and its nodes in order."""
+    """A group that has work to do, with its nodes in order."""
 
     name: str
     nodes: tuple[str, ...]
     why: str
     components: tuple[str, ...] = ()
-    actions: tuple[str, ...] = ()  # as in `restart etcd`, where they differ
+    actions: tuple[str, ...] = ()  # for example "restart etcd"
 
 
-GROUPS = (
-    Group(
-        "etcd",
-        ("etcd",),
-        "before the API servers that use it; its leader last",
-        "steps/etcd.yml",
-        "last, as it was upgraded first; its leader last",
-    ),
-    Group(
-        "kube-apiserver",
-        ("kube-apiserver",),
-        "on all nodes before any controller, which must not be newer than an API server",
-        "steps/kube_apiserver.yml",
-        "once no controller is newer",
-    ),
-    Group(
-        "the controllers",
-        ("kube-controller-manager", "kube-scheduler"),
-        "once every API server is done",
-        "steps/controllers.yml",
-        "before any API server, as no API server may be older than a controller",
-    ),
+ETCD = Group(
+    "etcd",
+    ("etcd",),
+    "before the API servers that use it; the etcd leader goes last",
+    "steps/etcd.yml",
+    "last, because it was upgraded first; the etcd leader goes last",
 )
-KUBEADM_GROUPS = (
-    Group(
-        "the control plane",
-        COMPONENTS,
-        "kubeadm upgrades a node as a whole; etcd's leader last",
-        "steps/kubeadm_control_plane.yml",
-    ),
+API_SERVER = Group(
+    "kube-apiserver",
+    ("kube-apiserver",),
+    "on all nodes before the controllers, which must not be newer than any API server",
+    "steps/kube_apiserver.yml",
+    "after the controllers, which must not be newer than any API server",
+)
+CONTROLLERS = Group(
+    "the controllers",
+    ("kube-controller-manager", "kube-scheduler"),
+    "after all API servers",
+    "steps/controllers.yml",
+    "before the API servers, because controllers must not be newer than any of them",
+)
+GROUPS = (ETCD, API_SERVER, CONTROLLERS)
+# Replaces the first two groups in an upgrade that changes both.
+ETCD_AND_API_SERVER = Group(
+    "etcd and kube-apiserver",
+    ("etcd", "kube-apiserver"),
+    "in one restart per node, before the controllers; the etcd leader goes last",
+    "steps/etcd_and_kube_apiserver.yml",
+)
+KUBEADM_GROUP = Group(
+    "the control plane",
+    COMPONENTS,
+    "kubeadm upgrades all components of a node together; the etcd leader goes last",
+    "steps/kubeadm_control_plane.yml",
 )
 
 
 def groups_of(snapshot: Snapshot) -> tuple[Group, ...]:
-    """The groups of a cluster, in their order."""
+    """List a cluster's groups in upgrade order."""
     if snapshot.plan.external_etcd:
-        return (replace(KUBEADM_GROUPS[0], components=KUBERNETES, why="the external etcd stays as it is"),)
-    return KUBEADM_GROUPS if snapshot.plan.layout == "kubeadm" else GROUPS
+        return (replace(KUBEADM_GROUP, components=KUBERNETES, why="the external etcd is not changed"),)
+    return (KUBEADM_GROUP,) if snapshot.plan.layout == "kubeadm" else GROUPS

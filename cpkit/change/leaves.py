@@ -1,20 +1,18 @@
 """Which leaf certificates are to be renewed, and whether they were."""
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from cpkit.change.rolling import GATE_TIMEOUT, Pass
-from cpkit.errors import CpkitError
-from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.inventory.cluster import Cluster
 from cpkit.pki.leaves import LEAF_NAMES, Renewal
-from cpkit.snapshot.collect import collect, collect_until
+from cpkit.snapshot.collect import collect_until
 from cpkit.snapshot.leaves import RenewalTarget, is_renewed, unread_nodes
 from cpkit.snapshot.model import Snapshot
 
 ROTATE_PLAYBOOK = "rotate_certs.yml"
 WORKERS_PLAYBOOK = "steps/worker_certs.yml"
-SERVED_TIMEOUT = 75.0  # seconds in which a kubelet has to load a new certificate
 # Problems that a renewal fixes do not keep a node from being renewed. A foreign CA does.
 FIXED_BY_ROTATION = frozenset({"certs.present", "certs.valid", "certs.chain", "certs.keys", "certs.names"})
 
@@ -32,8 +30,15 @@ def renewal_pass(target: RenewalTarget) -> Pass:
         copies = facts.host is not None and facts.host.kept
         return not copies and all(is_renewed(facts, due) for due in target.nodes.get(node, {}).values())
 
-    variables = {"certificates_target": target.variables(), "gate_asked": True}
+    variables = {"certificates_target": target.variables()}
     return Pass("Renew certificates", ROTATE_PLAYBOOK, done, variables, fixes=FIXED_BY_ROTATION)
+
+
+def on_workers(change: Pass, workers: Sequence[str], control_plane: Iterable[str]) -> Pass:
+    """Adapt a certificate pass to workers. They need no restart, so all are changed at once."""
+    return replace(
+        change, playbook=WORKERS_PLAYBOOK, hosts=tuple(workers), include=tuple(control_plane), batch=len(workers)
+    )
 
 
 @dataclass(frozen=True)
@@ -52,14 +57,3 @@ class RotateCertsOptions:
 
 def format_leaves(names: list[str]) -> str:
     return f"all {len(LEAF_NAMES)} certificates" if len(names) == len(LEAF_NAMES) else ", ".join(names)
-
-
-def require_served(cluster: Cluster, workers: list[str]) -> None:
-    """Wait until kubelets serve the certificates on their disks."""
-    checks = ("certs.present", "certs.chain", "certs.served")
-
-    def check(snapshot: Snapshot) -> tuple[Finding, ...]:
-        return judge(snapshot, checks, nodes=workers)
-
-    _, found = wait_until_healthy(lambda: collect(cluster), check, deadline=SERVED_TIMEOUT)
-    raise_blocking(found, "the new certificates are not in use", failed=CpkitError)

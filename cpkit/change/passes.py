@@ -1,21 +1,22 @@
-"""Make passes on a cluster: playbooks, etcd's leadership and the API's monitor for the engine."""
+"""Connect the rolling engine to a real cluster: playbooks, drains, etcd leadership, and the availability monitor."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 from cpkit.availability import Monitor
+from cpkit.change import drain
 from cpkit.change.members import hand_over_leadership, members_over_ssh
 from cpkit.change.plays import Plays
-from cpkit.change.rolling import GATE_TIMEOUT, Engine, Halt, Pass, Turn
+from cpkit.change.rolling import Engine, Halt, Pass, Turn
 from cpkit.errors import CpkitError, Locked
-from cpkit.health.checks import raise_blocking, wait_until_healthy
-from cpkit.health.gate import gate_before
 from cpkit.health.maintenance import next_leader
 from cpkit.health.quorum import leader
 from cpkit.runs.run import Step
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
+
+NOT_OPERATOR = "app!=cpkit-operator"  # the operator may be running this change, and its Pod outlives a kubelet restart
 
 
 def run_passes(
@@ -27,19 +28,20 @@ def run_passes(
     restarts: Monitor | None = None,
     probe: Callable[[], Snapshot] | None = None,
     allow_degraded: bool = False,
+    drain_timeout: float | None = None,
 ) -> tuple[Turn, ...]:
-    """Make passes on one node at a time; `change` plays a turn where its playbook needs more than the pass names.
+    """Run passes on the cluster. Use `change` if a turn needs more than its pass's playbook and variables.
 
-    The monitor of passes that restart API servers does not count what fails on the node that is being changed.
+    The `restarts` monitor ignores failures of the API server on the node that is being changed.
     """
 
     def play(turn: Turn) -> None:
-        if restarts:
+        if restarts and turn.change.disruptive:
             restarts.restarting(turn.node)
         try:
             (change or plays.change_node)(turn)
         except CpkitError as error:
-            raise explain_stop(error, turn.node) from None
+            raise _explain_stop(error, error.node if error.node in turn.nodes else turn.node) from None
 
     return Engine(
         probe=probe or collect_and_log_leader(plays),
@@ -47,25 +49,45 @@ def run_passes(
         step=_clear_restarting(restarts, plays.step) if restarts else plays.step,
         halt=halt,
         allow_degraded=allow_degraded,
-        step_down=_leader_step_down(plays),
+        step_down=lambda snapshot, node: _transfer_leadership(plays, snapshot, node),
+        drainer=ApiDrainer(plays, halt, drain_timeout),
     ).run(passes)
 
 
-def prepare_restart(plays: Plays, node: str) -> None:
-    """Wait until a control-plane node may go down outside of a pass, and have another one lead etcd."""
-    judge = partial(gate_before, node=node, restart=True)
-    snapshot, found = wait_until_healthy(collect_and_log_leader(plays), judge, deadline=GATE_TIMEOUT)
-    raise_blocking(found, f"{node} may not be touched now", f"For details: cpkit gate before {node}")
-    if leader(snapshot) == node and (to := next_leader(snapshot, node)):
-        hand_over_leadership(members_over_ssh(plays.cluster), snapshot, to)
-        plays.listener.say(f"etcd's leadership moved from {node} to {to}")
+@dataclass(frozen=True)
+class ApiDrainer:
+    """Drains nodes through the eviction API, and only when the Pods of all earlier drains run again."""
+
+    plays: Plays
+    halt: Halt
+    timeout: float | None
+
+    def drain(self, nodes: Sequence[str]) -> None:
+        cluster = self.plays.cluster
+        drain.require_evicted_back(cluster, timeout=self.timeout, besides=nodes)  # those of an earlier run
+        drain.note_ready_pods(cluster, nodes)
+        drain.drain(cluster, nodes, self.plays.listener, timeout=self.timeout, selector=NOT_OPERATOR, halt=self.halt)
+
+    @contextmanager
+    def uncordon_on_failure(self, nodes: Sequence[str]) -> Iterator[None]:
+        """A failed change has been rolled back. After Ctrl-C it may be half done, so the nodes stay drained."""
+        try:
+            yield
+        except CpkitError:
+            with suppress(CpkitError):  # report the first error
+                drain.uncordon(self.plays.cluster, nodes)
+            raise
+
+    def uncordon(self, nodes: Sequence[str]) -> None:
+        drain.uncordon(self.plays.cluster, nodes)
+        drain.require_evicted_back(self.plays.cluster, timeout=self.timeout)
 
 
-def explain_stop(error: CpkitError, node: str) -> CpkitError:
-    """Add to an error what state it leaves the cluster in."""
+def _explain_stop(error: CpkitError, node: str) -> CpkitError:
+    """Add to an error the state in which it leaves the cluster."""
     if not isinstance(error, Locked):
         error.hint = (
-            f"The run stopped at {node}; no other node was touched, and the others serve the cluster.\n"
+            f"The run stopped at {node}. The remaining hosts were not changed, and continue to serve the cluster.\n"
             "  See: cpkit health. Fix the cause, then run the same command again to resume.\n"
             f"  {error.hint.splitlines()[-1].strip() if error.hint else ''}"
         ).rstrip()
@@ -73,49 +95,43 @@ def explain_stop(error: CpkitError, node: str) -> CpkitError:
 
 
 def collect_and_log_leader(plays: Plays) -> Callable[[], Snapshot]:
-    """A look at the cluster that journals etcd's leader whenever it is another one, or chosen anew."""
+    """Return a probe that records every etcd leader election in the journal."""
     last: tuple[str, int] | None = None
 
-    def look() -> Snapshot:
+    def probe() -> Snapshot:
         nonlocal last
         snapshot = collect(plays.cluster)
-        seen = (leader(snapshot), raft_term(snapshot))
-        if seen != last and seen[0]:
-            plays.run.write("leader", node=seen[0], term=seen[1])
-            last = seen
+        current = (leader(snapshot), raft_term(snapshot))
+        if current != last and current[0]:
+            plays.run.write("leader", node=current[0], term=current[1])
+            last = current
         return snapshot
 
-    return look
+    return probe
 
 
-def _leader_step_down(plays: Plays) -> Callable[[Snapshot, str], None]:
-    """How leadership leaves a node whose member is to stop, as a step of the run; it stays where nobody may take it."""
-
-    def step_down(snapshot: Snapshot, node: str) -> None:
-        to = next_leader(snapshot, node)
-        if not to:
-            return
-        with plays.step(f"Hand etcd's leadership from {node} to {to}", nodes=[node]):
-            moved = hand_over_leadership(members_over_ssh(plays.cluster), snapshot, to)
-            plays.run.write("handover", node=to, seconds=round(moved.seconds, 3))
-
-    return step_down
+def _transfer_leadership(plays: Plays, snapshot: Snapshot, node: str) -> None:
+    """Move etcd leadership away from a node, if another member can take it."""
+    if successor := next_leader(snapshot, node):
+        with plays.step(f"Transfer etcd leadership from {node} to {successor}", nodes=[node]):
+            transfer = hand_over_leadership(members_over_ssh(plays.cluster), snapshot, successor)
+            plays.run.write("handover", node=successor, seconds=round(transfer.seconds, 3))
 
 
 def raft_term(snapshot: Snapshot) -> int:
-    """The newest raft term that any member knows; each is a leader that was chosen anew."""
+    """Return the highest Raft term of any member. Each leader election starts a new term."""
     return max((term for status in snapshot.etcd.statuses.values() for term in status.terms), default=0)
 
 
 def _clear_restarting(monitor: Monitor, step: Step) -> Step:
-    """Steps at whose end the monitor stops to treat a node as being restarted."""
+    """Wrap steps so that the monitor counts all failures again when one ends."""
 
     @contextmanager
-    def ended(name: str, *, nodes: Iterable[str] = (), kind: str = "") -> Iterator[None]:
+    def wrapped(name: str, *, nodes: Iterable[str] = (), kind: str = "") -> Iterator[None]:
         try:
             with step(name, nodes=nodes, kind=kind):
                 yield
         finally:
             monitor.restarting("")
 
-    return ended
+    return wrapped

@@ -11,37 +11,39 @@ from cpkit.inventory.cluster import Cluster, Node
 from cpkit.runs.run import Listener, Run, Step, step_reporter
 from cpkit.ssh import connect, fan_out
 
-REACH_TIMEOUT = 120.0  # seconds for all machines together; each gives up sooner
+REACH_TIMEOUT = 120.0  # seconds for all hosts together; each connection times out sooner
 
 
 @dataclass(frozen=True)
 class Plays:
-    """Runs the plays of one run on a cluster."""
+    """Runs playbooks on a cluster, and records them in a run's journal."""
 
     cluster: Cluster
     run: Run
     listener: Listener
-    keep_open: tuple[int, ...] = ()  # descriptors that the plays inherit
+    keep_open: tuple[int, ...] = ()  # file descriptors that ansible-playbook inherits
 
     @property
     def step(self) -> Step:
-        """Journals and shows a step while its block runs."""
+        """A context manager that records a step in the journal and shows its progress."""
         return step_reporter(self.run, self.listener)
 
     def play(self, playbook: str, *, limit: str = "", tags: str = "", **variables: object) -> None:
         self.apply(ansible.play_on(self.cluster, playbook, limit=limit, tags=tags, **variables))
 
-    def change_node(self, turn: Turn, *, tags: str = "", **variables: object) -> None:
-        """Run the playbook of a pass on one node; these variables are added to those of the pass."""
-        given = {**variables, **turn.step.variables, "gate_ignore": sorted(turn.ignore)}
-        self.play(turn.step.playbook, limit=turn.node, tags=tags, **given)
+    def change_node(self, turn: Turn, **variables: object) -> None:
+        """Run a pass's playbook on the turn's hosts, with these variables in addition to those of the pass."""
+        change = turn.change
+        engine = {"gate_asked": True, "gate_ignore": sorted(turn.ignore), "rolling_hosts": list(turn.nodes)}
+        limit = ",".join(dict.fromkeys((*change.include, *turn.nodes)))
+        self.play(change.playbook, limit=limit, tags=change.tags, **{**variables, **change.variables, **engine})
 
     def apply(self, play: ansible.Play) -> ansible.Outcome:
         """Run a play, and raise its first failure."""
 
         def on_event(event: ansible.Event) -> None:
             fields = {key: value for key, value in event.items() if key not in {"event", "at", "diff"}}
-            with suppress(OSError):  # a full disk must not stop Ansible half-way
+            with suppress(OSError):  # a full disk must not stop Ansible halfway
                 self.run.write(event["event"], **fields)
             self.listener.event(event)
 
@@ -50,12 +52,12 @@ class Plays:
         if outcome.failures:
             error = ansible.failure(outcome)
             if not isinstance(error, Locked | Refused):
-                error.hint = f"Fix it and run the same command again: it resumes.\n  Log: {self.run.log}"
+                error.hint = f"Fix the cause, then run the same command again to resume.\n  Log: {self.run.log}"
             raise error
         return outcome
 
     def release_lock(self, play: ansible.Play) -> None:
-        """Release the cluster's lock; a failure is only logged."""
+        """Release the cluster lock. A failure is only logged."""
         unlock = replace(play, playbook="unlock.yml", check=False, diff=False, tags="")
         try:
             ansible.run(unlock, log=self.run.log, on_event=lambda _: None)
@@ -64,7 +66,7 @@ class Plays:
 
     @contextmanager
     def unlocked_at_a_failure(self, play: ansible.Play) -> Iterator[None]:
-        """For plays that take the lock themselves and release it only at their end."""
+        """Release the lock if the block fails, for playbooks that take it themselves and release it at their end."""
         try:
             yield
         except CpkitError:
@@ -73,7 +75,7 @@ class Plays:
 
     @contextmanager
     def locked(self, limit: str = "", *, check: bool = False) -> Iterator[None]:
-        """Hold the cluster's lock on all nodes or some; an interrupted run keeps it, and can resume."""
+        """Hold the cluster lock on some or all nodes. An interrupted run keeps it, so that it can resume."""
         lock = replace(ansible.play_on(self.cluster, "lock.yml", limit=limit), check=check)
         with self.unlocked_at_a_failure(lock):
             self.apply(lock)
@@ -82,7 +84,7 @@ class Plays:
 
 
 def apply_roles(plays: Plays, play: ansible.Play) -> ansible.Outcome:
-    """Run the roles; continue without a worker that is lost, or a load balancer while another one is left."""
+    """Run a play, and continue without unreachable workers, or without a load balancer if another is left."""
     workers = {node.name: node for node in plays.cluster.workers}
     balancers, lost = {node.name: node for node in plays.cluster.load_balancers}, set[str]()
     while True:
@@ -92,7 +94,7 @@ def apply_roles(plays: Plays, play: ansible.Play) -> ansible.Outcome:
             left = workers if error.node in workers else balancers if len(balancers) > 1 else {}
             if error.node in left and _is_lost(left[error.node], error):
                 del left[error.node]
-                # With a rack or a switch many go at once, and the roles would begin again for each.
+                # A rack or switch failure takes many hosts at once, and the play would restart for each of them.
                 for name, why in {error.node: error, **_unreachable([*workers.values()])}.items():
                     workers.pop(name, None)
                     lost.add(name)
@@ -104,7 +106,7 @@ def apply_roles(plays: Plays, play: ansible.Play) -> ansible.Outcome:
 
 
 def _is_lost(node: Node, error: CpkitError) -> bool:
-    """Whether a node is unreachable; one that loses its power in the middle of a task only fails that task."""
+    """Whether a host is unreachable. If it loses power during a task, Ansible reports only a failed task."""
     return error.code == Exit.UNKNOWN or bool(_unreachable([node]))
 
 
@@ -113,5 +115,5 @@ def _unreachable(nodes: Sequence[Node]) -> dict[str, Unreachable]:
         with connect(node):
             pass
 
-    found = fan_out(nodes, reach, deadline=REACH_TIMEOUT)
-    return {name: error for name, error in found.items() if isinstance(error, Unreachable)}
+    results = fan_out(nodes, reach, deadline=REACH_TIMEOUT)
+    return {name: error for name, error in results.items() if isinstance(error, Unreachable)}

@@ -1,19 +1,21 @@
-"""Change nodes one at a time, each behind a health gate.
+"""The rolling engine: change hosts in turn, with a health gate before and after each visit.
 
-For each pass, until no node is left to do:
+For each pass, until no host is pending:
 
-    read all nodes ──► next node ──► gate open? ──► hand over ──► play ──► wait until it
-          ▲            leader last     else stop    leadership             is done and back
-          └──────────────────────────────────────────────────────────────────────┘ else stop
+    read the cluster ─► gate ─► drain ─► transfer etcd ─► run the  ─► wait until ─► uncordon
+           ▲                             leadership       playbook    healthy          │
+           └───────────────────────────────────────────────────────────────────────────┘
+
+A pass says whether it needs the drain and the transfer. Any failure stops the run.
 """
 
 import signal
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import chain
 from types import FrameType
-from typing import Any
+from typing import Any, Protocol
 
 from cpkit.errors import CpkitError, Interrupted, Unreachable
 from cpkit.health import gate
@@ -22,182 +24,237 @@ from cpkit.health.quorum import leader
 from cpkit.layout.paths import POLICY_UNIT, RELAY_UNIT
 from cpkit.runs.run import Listener, Step
 from cpkit.snapshot.model import Snapshot
+from cpkit.text import join
 from cpkit.waiting import PAUSE, SLOW_HOSTS
 
-GATE_TIMEOUT = 30.0  # seconds a gate may take to open before a node is touched
-BACK_TIMEOUT = 90.0  # seconds a node may take to be done and back after its play has ended
+GATE_TIMEOUT = 30.0  # seconds to wait for a gate to open before a change
+BACK_TIMEOUT = 90.0  # seconds to wait for a host to be healthy after its playbook
 
 
 @dataclass(frozen=True)
 class Pass:
-    """One kind of change, made to every node of the control plane that does not have it yet."""
+    """One kind of change, applied to hosts in turn."""
 
-    name: str  # as in `Renew certificates`
+    name: str  # for example "Renew certificates"
     playbook: str
-    done: Callable[[Snapshot, str], bool]  # pure; called only for a node that answered
+    # Whether a host has the change. It must be pure, and is called only for hosts that responded.
+    done: Callable[[Snapshot, str], bool] = lambda _snapshot, _node: True
     variables: Mapping[str, Any] = field(default_factory=dict)
-    fixes: frozenset[str] = frozenset()  # checks that the change fixes, so they do not keep the node from being changed
-    stops_etcd: bool = False  # leadership is handed over before
-    components: tuple[str, ...] = ()  # that get another version
+    tags: str = ""
+    hosts: tuple[str, ...] | None = None  # visit these once; by default, the control-plane nodes that are not done
+    include: tuple[str, ...] = ()  # other hosts that the playbook needs, to read the CAs from
+    batch: int = 1  # workers per visit; other hosts are always visited alone
+    fixes: frozenset[str] = frozenset()  # checks that the change fixes, which therefore do not block it
+    disruptive: bool = True  # whether it puts a control-plane node or a load balancer at risk
+    stops_etcd: bool = False  # the etcd leader transfers its leadership first
+    stops_kubelet: bool = False  # the node must be able to run Pods afterward
+    drains: bool = False
+    components: tuple[str, ...] = ()  # control-plane components whose version changes
 
 
 def change_in_progress(snapshot: Snapshot, node: str) -> bool:
-    """Whether a change of a node is in progress, or was interrupted."""
+    """Whether a change on a host is running or was interrupted."""
     host = snapshot.nodes[node].host
     return host is not None and host.kept_change
 
 
-# Comes first, as no other node may be touched until this one is back.
+# This pass comes first, because no other node may be changed while one is down.
 BRING_BACK = Pass(
     "Start stopped services",
     "steps/resume.yml",
     lambda snapshot, node: not change_in_progress(snapshot, node),
-    {"gate_asked": True},
     stops_etcd=True,
 )
 
 
 @dataclass(frozen=True)
 class Turn:
-    """A pass on a node whose gate is open."""
+    """One visit of a pass: to a single host, or to a batch of workers."""
 
-    step: Pass
-    node: str
-    ignore: frozenset[str] = frozenset()  # checks that failed before the change, and do not count after it
+    change: Pass
+    nodes: tuple[str, ...]
+    ignore: frozenset[str] = frozenset()  # checks that already failed before the change
+
+    @property
+    def node(self) -> str:
+        return self.nodes[0]
 
     def __str__(self) -> str:
-        return f"{self.step.name} on {self.node}"
+        return f"{self.change.name} on {join(self.nodes)}"
 
 
 @dataclass
 class Halt:
-    """Whether the user wants the run to stop after the current node."""
+    """Whether the user has asked to stop after the current node."""
 
     asked: bool = False
 
 
 @contextmanager
 def stop_after_node(listener: Listener) -> Iterator[Halt]:
-    """Let the first Ctrl-C stop the run after the current node; only the second raises KeyboardInterrupt."""
+    """Make the first Ctrl-C stop the run after the current node. Only the second raises KeyboardInterrupt."""
     halt = Halt()
 
-    def note(_number: int, _frame: FrameType | None) -> None:
+    def interrupt(_number: int, _frame: FrameType | None) -> None:
         if halt.asked:
             raise KeyboardInterrupt
         halt.asked = True
-        listener.say("stopping after this node; Ctrl-C once more stops at once")
+        listener.say("stopping after this node; press Ctrl-C again to stop immediately")
 
-    before = signal.signal(signal.SIGINT, note)
+    previous = signal.signal(signal.SIGINT, interrupt)
     try:
         yield halt
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous)
+
+
+class Drainer(Protocol):
+    """Moves Pods off nodes for the duration of a visit."""
+
+    def drain(self, nodes: Sequence[str]) -> None: ...
+
+    def uncordon_on_failure(self, nodes: Sequence[str]) -> AbstractContextManager[None]: ...
+
+    def uncordon(self, nodes: Sequence[str]) -> None:
+        """Uncordon the nodes, and wait until the evicted Pods run again."""
 
 
 @dataclass(frozen=True)
 class Engine:
-    """Change nodes by these means, one at a time."""
+    """Decides which host to change and when. Every effect on the cluster is injected."""
 
     probe: Callable[[], Snapshot]
-    play: Callable[[Turn], None]  # changes the node, or raises a CpkitError
+    play: Callable[[Turn], None]  # changes the hosts, or raises a CpkitError
     step: Step
     halt: Halt
     allow_degraded: bool = False
-    step_down: Callable[[Snapshot, str], None] | None = None  # hands leadership over; needed where a pass stops etcd
+    step_down: Callable[[Snapshot, str], None] = lambda _snapshot, _node: None  # transfers etcd leadership
+    drainer: Drainer | None = None  # required for passes that drain
     gate_wait: float = GATE_TIMEOUT
     back_wait: float = BACK_TIMEOUT
     pause: float = PAUSE
 
     def run(self, passes: Sequence[Pass]) -> tuple[Turn, ...]:
-        """Make every pass on every node that is not done; the turns that were taken.
+        """Apply each pass to all its pending hosts, and return the turns.
 
-        Refused when a gate stays closed, Unreachable when a node's state is unknown, Interrupted when the user asked
-        to stop, and whatever the play raises. After any of them, no other node is touched.
+        Raises Refused if a gate stays closed, Unreachable if a host's state is unknown, Interrupted if the user asked
+        to stop, or the playbook's error. No other host is changed after that.
         """
-        return tuple(turn for step in passes for turn in self._run_pass(step))
+        return tuple(turn for change in passes if change.hosts != () for turn in self._run_pass(change))
 
-    def _run_pass(self, step: Pass) -> Iterator[Turn]:
-        snapshot, changed = self.probe(), set[str]()
-        while waiting := pending_nodes(step, snapshot := self._wait_for_answer(step, snapshot)):
-            node = _next_node(waiting, snapshot)
-            if node in changed:  # its process is just restarting and tells no version; it is never touched twice
-                snapshot = self._wait_until_back(Turn(step, node))
+    def _run_pass(self, change: Pass) -> Iterator[Turn]:
+        snapshot, visited = self.probe(), set[str]()
+        while pending := pending_nodes(change, snapshot := self._wait_for_response(change, snapshot, visited), visited):
+            nodes = _next_nodes(change, pending, snapshot)
+            if nodes[0] in visited:  # a process that is restarting reports no version; never change a host twice
+                snapshot = self._wait_until_back(Turn(change, nodes))
                 continue
-            self._stop_if_asked(waiting)
-            snapshot = self._wait_for_gate(step, node, snapshot)
-            turn = Turn(step, node, self._already_failing(snapshot, node))
-            if step.stops_etcd and leader(snapshot) == node:
-                assert self.step_down is not None  # noqa: S101 - required where a pass stops etcd
-                self.step_down(snapshot, node)
-            with self.step(str(turn), nodes=[node], kind=step.name):
-                self.play(turn)
-                snapshot = self._wait_until_back(turn)
-            changed.add(node)
+            turn, snapshot = self._visit(change, nodes, snapshot, pending)
+            visited.update(nodes)
             yield turn
 
-    def _wait_for_answer(self, step: Pass, snapshot: Snapshot) -> Snapshot:
-        """Wait until a node that is to be changed answers: a busy one may answer too late once."""
+    def _visit(
+        self, change: Pass, nodes: tuple[str, ...], snapshot: Snapshot, pending: Sequence[str]
+    ) -> tuple[Turn, Snapshot]:
+        """Change these hosts. The snapshot that shows them healthy again also serves the next gate."""
+        snapshot = self._wait_for_gate(change, nodes[0], snapshot, pending)
+        turn = Turn(change, nodes, self._already_failing(snapshot, nodes))
+        drainer = self.drainer if change.drains else None
+        assert drainer or not change.drains  # noqa: S101
+        if drainer:
+            with self.step(f"Drain {join(nodes)}", nodes=nodes, kind="Drain"):
+                drainer.drain(nodes)
+        with drainer.uncordon_on_failure(nodes) if drainer else nullcontext():
+            if drainer and change.disruptive and turn.node not in snapshot.workers:  # a drain can take minutes
+                snapshot = self._wait_for_gate(change, turn.node, self.probe())
+            if change.stops_etcd and leader(snapshot) == turn.node:
+                self.step_down(snapshot, turn.node)
+        with self.step(str(turn), nodes=nodes, kind=change.name):
+            with drainer.uncordon_on_failure(nodes) if drainer else nullcontext():
+                self.play(turn)
+            snapshot = self._wait_until_back(turn)  # an unhealthy node stays drained, and the next run starts with it
+            if drainer:
+                drainer.uncordon(nodes)
+        return turn, snapshot
 
-        def judge(seen: Snapshot) -> Sequence[Finding]:
-            waiting = pending_nodes(step, seen)
-            if not waiting or any(is_known(seen, name) for name in waiting):
+    def _wait_for_response(self, change: Pass, snapshot: Snapshot, visited: Collection[str]) -> Snapshot:
+        """Wait until a pending host responds, because a busy one can miss a single deadline."""
+
+        def judge(latest: Snapshot) -> Sequence[Finding]:
+            pending = pending_nodes(change, latest, visited)
+            if not pending or any(is_known(latest, name) for name in pending):
                 return ()
-            return (Finding("rolling.known", waiting[0], "unknown", "it did not answer"),)
+            return (Finding("rolling.known", pending[0], "unknown", "the host is not responding"),)
 
         return self._wait(judge, self.gate_wait, snapshot)[0]
 
-    def _wait_for_gate(self, step: Pass, node: str, snapshot: Snapshot) -> Snapshot:
-        """Wait until the node may be touched; Refused when its gate stays closed."""
+    def _wait_for_gate(self, change: Pass, node: str, snapshot: Snapshot, pending: Sequence[str] = ()) -> Snapshot:
+        """Wait until the host is safe to change. Until then the user may stop the run, which leaves `pending` to do."""
 
-        def judge(seen: Snapshot) -> Sequence[Finding]:
-            self._stop_if_asked(pending_nodes(step, seen))
-            return gate.gate_before(seen, node, allow_degraded=self.allow_degraded, ignore=step.fixes, restart=True)
+        def judge(latest: Snapshot) -> Sequence[Finding]:
+            if self.halt.asked and pending:
+                hint = f"Remaining: {', '.join(pending)}. Run the same command again to resume."
+                raise Interrupted(f"stopped before {node}, as requested", hint=hint)
+            if change.disruptive and node not in latest.workers:
+                degraded = self.allow_degraded
+                return gate.gate_before(latest, node, allow_degraded=degraded, ignore=change.fixes, restart=True)
+            return gate.gate_before_update(latest, node, allow_degraded=self.allow_degraded)
 
         snapshot, blocking = self._wait(judge, self.gate_wait, snapshot)
-        hint = f"{node} was not touched. For details: cpkit gate before {node}"
-        raise_blocking(blocking, f"{node} may not be touched now", hint)
+        hint = f"{node} was not changed. For details: cpkit gate before {node}"
+        raise_blocking(blocking, f"{node} is not safe to change", hint)
         return snapshot
 
     def _wait_until_back(self, turn: Turn) -> Snapshot:
-        """Wait until the node has its change and is healthy."""
+        """Wait until the hosts have the change and are healthy."""
 
-        def judge(seen: Snapshot) -> Sequence[Finding]:
-            findings = gate.gate_after(seen, turn.node, ignore=turn.ignore)
-            if not is_known(seen, turn.node) or turn.step.done(seen, turn.node):
-                return findings
-            return (*findings, Finding("rolling.done", turn.node, "fail", "the playbook succeeded without the change"))
+        def judge(latest: Snapshot) -> Sequence[Finding]:
+            findings: list[Finding] = []
+            for node in turn.nodes:
+                findings += gate.gate_after(latest, node, ignore=turn.ignore, pods=turn.change.stops_kubelet)
+                if is_known(latest, node) and not turn.change.done(latest, node):
+                    text = "the playbook succeeded, but the host does not have the change"
+                    findings.append(Finding("rolling.done", node, "fail", text))
+            return findings
 
         snapshot, blocking = self._wait(judge, self.back_wait, self.probe())
-        hint = f"No other node was touched. See: cpkit health\n  {SLOW_HOSTS}"
-        raise_blocking(blocking, f"{turn}: the node is not back", hint, failed=CpkitError)
+        hint = f"No other host was changed. See: cpkit health\n  {SLOW_HOSTS}"
+        raise_blocking(blocking, f"{turn}: the host did not become healthy", hint, failed=CpkitError)
         return snapshot
 
     def _wait(
         self, judge: Callable[[Snapshot], Sequence[Finding]], timeout: float, snapshot: Snapshot
     ) -> tuple[Snapshot, list[Finding]]:
-        """Probe again until nothing blocks or the time is up; the last snapshot, and what blocks in it."""
-        looks = chain([snapshot], iter(self.probe, None))
-        seen, findings = wait_until_healthy(lambda: next(looks), judge, deadline=timeout, pause=self.pause)
-        return seen, [found for found in findings if found.blocks]
+        """Probe until nothing blocks or the timeout expires. Return the last snapshot and its blocking findings."""
+        snapshots = chain([snapshot], iter(self.probe, None))
+        latest, findings = wait_until_healthy(lambda: next(snapshots), judge, deadline=timeout, pause=self.pause)
+        return latest, [finding for finding in findings if finding.blocks]
 
-    def _already_failing(self, snapshot: Snapshot, node: str) -> frozenset[str]:
-        """In a degraded cluster, the node's checks that fail before the change; they do not count after it."""
-        findings = gate.gate_after(snapshot, node) if self.allow_degraded else ()
-        return frozenset(found.check for found in findings if found.blocks and found.check in CHECKS)
-
-    def _stop_if_asked(self, waiting: Sequence[str]) -> None:
-        if self.halt.asked:
-            hint = f"Still to do: {', '.join(waiting)}. Run the same command again to resume."
-            raise Interrupted(f"stopped before {waiting[0]}, as you asked", hint=hint)
+    def _already_failing(self, snapshot: Snapshot, nodes: Sequence[str]) -> frozenset[str]:
+        """List the checks that fail before the change in a degraded cluster. They are not required after it."""
+        degraded = nodes if self.allow_degraded else ()
+        findings = (finding for node in degraded for finding in gate.gate_after(snapshot, node))
+        return frozenset(finding.check for finding in findings if finding.blocks and finding.check in CHECKS)
 
 
-def pending_nodes(step: Pass, snapshot: Snapshot) -> tuple[str, ...]:
-    """The nodes that are not known to be done, in order: etcd's leader last.
+def pending_nodes(change: Pass, snapshot: Snapshot, visited: Collection[str] = ()) -> tuple[str, ...]:
+    """List the hosts that a pass still has to visit, in order.
 
-    A node that is down comes first, as no other may be touched before it is back.
+    A host that is down or drained comes first, because no other may be changed until it is back. The etcd leader is
+    the last of the control plane, and workers follow it.
     """
-    nodes = [name for name in snapshot.control_plane if not (is_known(snapshot, name) and step.done(snapshot, name))]
-    return tuple(sorted(nodes, key=lambda name: (not _is_down(snapshot, name), name == leader(snapshot))))
+    if change.hosts is None:
+        nodes = [
+            name for name in snapshot.control_plane if not (is_known(snapshot, name) and change.done(snapshot, name))
+        ]
+    else:
+        nodes = [name for name in change.hosts if name not in visited]
+    drained = {name for name, node in (snapshot.kube_nodes or {}).items() if change.drains and node.drained}
+
+    def order(name: str) -> tuple[bool, ...]:
+        return name in snapshot.workers, name not in drained, not _is_down(snapshot, name), name == leader(snapshot)
+
+    return tuple(sorted(nodes, key=order))
 
 
 def _is_down(snapshot: Snapshot, node: str) -> bool:
@@ -207,14 +264,14 @@ def _is_down(snapshot: Snapshot, node: str) -> bool:
 
 
 def is_known(snapshot: Snapshot, node: str) -> bool:
-    """Whether a node answered."""
+    """Whether a host responded."""
     return snapshot.nodes[node].host is not None
 
 
-def _next_node(waiting: Sequence[str], snapshot: Snapshot) -> str:
-    """The first node that answered; one that did not is never taken for done, and never touched."""
-    for name in waiting:
-        if is_known(snapshot, name):
-            return name
-    facts = snapshot.nodes[waiting[0]]
-    raise Unreachable(f"unknown whether it is done: {facts.error}", node=facts.name, hint=facts.hint)
+def _next_nodes(change: Pass, pending: Sequence[str], snapshot: Snapshot) -> tuple[str, ...]:
+    """Choose the hosts for the next turn. A host that did not respond is neither changed nor counted as done."""
+    known = tuple(name for name in pending if is_known(snapshot, name))
+    if not known:
+        facts = snapshot.nodes[pending[0]]
+        raise Unreachable(f"cannot tell if the host has the change: {facts.error}", node=facts.name, hint=facts.hint)
+    return known[: change.batch if known[0] in snapshot.workers else 1]

@@ -49,7 +49,7 @@ def plan(
     The Ansible roles run in check mode, so nothing is changed. The comparison covers everything that they install:
     files, systemd units, flags of running processes, binaries, and certificates.
     """
-    from cpkit.operations.reconfigure import ReconfigureOptions, preview_changes
+    from cpkit.operations.reconfigure.compare import ReconfigureOptions, preview_changes
     from cpkit.output.reconfigure import drift_json, drift_page
     from cpkit.output.terminal import Terminal
 
@@ -99,7 +99,8 @@ def reconfigure(
 
     The first Ctrl-C stops the run after the current node. To resume, run the same command again.
     """
-    from cpkit.operations.reconfigure import ReconfigureOptions, reconfigure
+    from cpkit.operations.reconfigure.compare import ReconfigureOptions
+    from cpkit.operations.reconfigure.reconfigure import reconfigure
     from cpkit.output.reconfigure import reconfigure_summary
 
     cluster = load_cluster(inventory, ask_become_pass, "reconfigure")

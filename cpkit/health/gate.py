@@ -1,16 +1,17 @@
 """Judge whether a node may go down, and whether it is back."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from cpkit.errors import require_known
 from cpkit.health.certificates import RETURN
 from cpkit.health.checks import CHECKS, Finding, Verdict, fail, gate_checks, judge, ok, unknown
+from cpkit.health.kubelets import unready_nodes
 from cpkit.health.quorum import State, membership
 from cpkit.layout.paths import UNITS
 from cpkit.snapshot.model import NodeFacts, Snapshot
 from cpkit.text import join
 
-# What does not change by a restart, and lets no node be back: it is asked before a node is touched.
+# A restart does not fix these, and a node that fails them would not come back, so they are checked before a change.
 LASTING = (*RETURN, "node.disk", "etcd.alarms")
 
 
@@ -22,64 +23,82 @@ def gate_before(
     ignore: Collection[str] = (),
     restart: bool = False,
 ) -> tuple[Finding, ...]:
-    """Whether `node` may be taken down now: all else is well, the rest can carry the cluster, and it would return.
+    """Judge whether `node` is safe to take down: the others are healthy, can carry the cluster, and it would return.
 
-    The floor is never lowered: the healthy voters other than `node` form a majority of all voters, and an API server
-    or balancer other than `node` serves. Only of two members, either may be restarted, as both are needed always.
-    Allowing a degraded cluster drops only the demand that all others be healthy. A balancer that does not serve holds
-    up no control-plane node while another one does. What is on the node must let its services start again, apart from
-    the checks in `ignore`, which the change is to fix.
+    No option lowers the floor: the healthy voters other than `node` form a majority, and another API server or load
+    balancer serves. In a two-member cluster either may restart, because quorum always needs both. `allow_degraded`
+    only drops the requirement that all other hosts are healthy. A load balancer that is down does not block a
+    control-plane node while another one serves. The node's own state must let its services start again, except for
+    the checks in `ignore`, which the change will fix.
     """
     require_known([node], snapshot.names, "a node of the inventory")
     require_known(ignore, CHECKS, "a check")
     balancer = node in snapshot.plan.load_balancers
     rule = _balancer_floor(snapshot, node) if balancer else _control_plane_floor(snapshot, node, restart=restart)
-    floor = tuple(said.finding("gate.floor", node) for said in rule)
+    floor = tuple(verdict.finding("gate.floor", node) for verdict in rule)
     wanted = [name for name in LASTING if name not in ignore and not balancer]
-    mine = judge(snapshot, wanted, nodes={node})
-    own_failures = tuple(found for found in mine if found.node == node and found.level == "fail")
+    own = judge(snapshot, wanted, nodes={node})
+    own_failures = tuple(finding for finding in own if finding.node == node and finding.level == "fail")
     host = snapshot.machine_of(node).host
     if restart and host and "etcd" in host.units and not host.units["etcd"].running:
-        return own_failures  # it is down already, and quorum may wait for its return
+        return own_failures  # it is already down, and quorum may depend on its return
     if allow_degraded:
         return floor + own_failures
     others = {*snapshot.names} - {node} - (set() if balancer else spare_balancers(snapshot))
-    found = judge(snapshot, gate_checks("before"), nodes=others)
-    return floor + own_failures + tuple(each for each in found if each.node in {"", *others} and each.blocks)
+    findings = judge(snapshot, gate_checks("before"), nodes=others)
+    return floor + own_failures + tuple(one for one in findings if one.node in {"", *others} and one.blocks)
 
 
-def gate_after(snapshot: Snapshot, node: str, *, ignore: Collection[str] = ()) -> tuple[Finding, ...]:
-    """Whether `node` is back: reachable, its units up, its member caught up, its API server ready and in use.
+def gate_before_update(snapshot: Snapshot, node: str, *, allow_degraded: bool = False) -> tuple[Finding, ...]:
+    """Judge a change during which a host keeps serving, such as a reload or a kubelet restart.
 
-    Checks in `ignore` do not count: what was not well before a change says nothing about it.
+    A bad configuration could still stop a load balancer, so another one must be able to take over. Other hosts need a
+    working etcd, or they could not pass the gate after the change.
+    """
+    if node in snapshot.plan.load_balancers:
+        return gate_before(snapshot, node, allow_degraded=True)
+    return () if allow_degraded else _cluster_blockers(judge(snapshot, gate_checks("after"), nodes=()), "etcd.")
+
+
+def gate_after(
+    snapshot: Snapshot, node: str, *, ignore: Collection[str] = (), pods: bool = False
+) -> tuple[Finding, ...]:
+    """Judge whether `node` is back: reachable, with its units up, its member caught up, and its API server in use.
+
+    Checks in `ignore` failed before the change, so they say nothing about it. With `pods`, the node must also be able
+    to run Pods.
     """
     require_known([node], snapshot.names, "a node of the inventory")
     require_known(ignore, CHECKS, "a check")
-    balancer = node in snapshot.plan.load_balancers
-    found = judge(snapshot, [name for name in gate_checks("after") if name not in ignore], nodes={node})
-    mine = tuple(finding for finding in found if finding.node == node)
-    shared = tuple(f for f in found if not f.node and f.blocks and f.check.startswith("lb." if balancer else "etcd."))
-    serving = (_serves(snapshot.nodes[node]).finding("lb.serving", node),) if balancer else ()
-    return mine + shared + serving
+    findings = judge(snapshot, [name for name in gate_checks("after") if name not in ignore], nodes={node})
+    own = tuple(finding for finding in findings if finding.node == node)
+    if node in snapshot.plan.load_balancers:
+        return (*own, *_cluster_blockers(findings, "lb."), _serves(snapshot.nodes[node]).finding("lb.serving", node))
+    unready = [finding for finding in unready_nodes(snapshot, {node}) if finding.check not in ignore] if pods else ()
+    return (*own, *_cluster_blockers(findings, "etcd."), *unready)
+
+
+def _cluster_blockers(findings: Iterable[Finding], prefix: str) -> tuple[Finding, ...]:
+    return tuple(one for one in findings if not one.node and one.blocks and one.check.startswith(prefix))
 
 
 def spare_balancers(snapshot: Snapshot) -> set[str]:
-    """The balancers that do not serve while another one carries the endpoint."""
+    """List the load balancers that are down while another one serves the endpoint."""
     lost = {name for name, facts in snapshot.load_balancers.items() if _serves(facts).level != "ok"}
     return lost if len(lost) < len(snapshot.load_balancers) else set()
 
 
 def format_tolerance(snapshot: Snapshot) -> str:
-    """The fault tolerance in words, offering to take down only a node whose gate is open."""
+    """Describe the fault tolerance. Only nodes whose gate is open are named as safe to take down."""
     return membership(snapshot).words(stoppable_nodes(snapshot))
 
 
 def stoppable_nodes(snapshot: Snapshot) -> tuple[str, ...]:
-    """The control-plane nodes that are up and whose gate is open, in the order of the arithmetic."""
+    """List the control-plane nodes that are up and whose gate is open, in the order that quorum suggests."""
     members = membership(snapshot)
-    down = {each.name for each in members.members if each.state in {State.SILENT, State.SICK}}
+    down = {member.name for member in members.members if member.state in {State.SILENT, State.SICK}}
     nodes = (name for name in members.stoppable if name in snapshot.names and name not in down)
-    return tuple(name for name in nodes if not any(found.blocks for found in gate_before(snapshot, name)))
+    return tuple(name for name in nodes if not any(finding.blocks for finding in gate_before(snapshot, name)))
 
 
 def _control_plane_floor(snapshot: Snapshot, node: str, *, restart: bool) -> Iterator[Verdict]:
@@ -112,7 +131,7 @@ def _balancer_floor(snapshot: Snapshot, node: str) -> Iterator[Verdict]:
         yield ok("this is the only load balancer: the API endpoint will be unavailable while it is down")
         return
     verdicts = {facts.name: _serves(facts) for facts in others}
-    serving = [name for name, said in verdicts.items() if said.level == "ok"]
+    serving = [name for name, verdict in verdicts.items() if verdict.level == "ok"]
     if serving:
         yield ok(f"{join(serving)} can serve the API endpoint")
     else:

@@ -14,11 +14,10 @@ from cpkit.change.frame import monitored, open_change
 from cpkit.change.leaves import (
     FIXED_BY_ROTATION,
     ROTATE_PLAYBOOK,
-    WORKERS_PLAYBOOK,
     RotateCertsOptions,
     collect_from_all,
     format_leaves,
-    require_served,
+    on_workers,
 )
 from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
@@ -34,7 +33,6 @@ from cpkit.snapshot.collect import collect
 from cpkit.snapshot.leaves import due_leaves, node_identity, unread_nodes
 from cpkit.snapshot.model import NodeFacts, Snapshot
 from cpkit.ssh import connect, fan_out, read_files
-from cpkit.text import join
 
 OPERATION = "rotate-signed"
 TIMEOUT = 10.0
@@ -240,7 +238,7 @@ def install_pass(signed: SignedCertificates) -> Pass:
         copies = facts.host is not None and facts.host.kept
         return not copies and all(_is_in_use(facts, *each) for each in signed.certificates.get(node, {}).items())
 
-    return Pass("Install certificates", ROTATE_PLAYBOOK, done, {"gate_asked": True}, fixes=FIXED_BY_ROTATION)
+    return Pass("Install certificates", ROTATE_PLAYBOOK, done, fixes=FIXED_BY_ROTATION)
 
 
 # The run.
@@ -328,18 +326,13 @@ class ExternalCaRun:
         plays = self.plays
 
         def turn(now: Turn) -> None:
-            mine = {now.node: dict(signed.certificates.get(now.node, {}))}
-            plays.change_node(now, certificates_signed=mine)
+            certificates = {node: dict(signed.certificates.get(node, {})) for node in now.nodes}
+            plays.change_node(now, certificates_signed=certificates)
 
         with stop_after_node(plays.listener) as halt, plays.locked():
-            degraded = self.options.allow_degraded
-            run_passes(plays, [install_pass(signed)], halt, change=turn, allow_degraded=degraded)
-            if workers := [node.name for node in self.cluster.workers if node.name in signed.certificates]:
-                with plays.step(f"Install certificates on {join(workers)}", nodes=workers):
-                    nodes = ",".join([*self.snapshot.control_plane, *workers])
-                    mine = {node: dict(signed.certificates[node]) for node in workers}
-                    plays.play(WORKERS_PLAYBOOK, limit=nodes, certificates_signed=mine)
-                    require_served(self.cluster, workers)
+            workers = [node.name for node in self.cluster.workers if node.name in signed.certificates]
+            passes = [install_pass(signed), on_workers(install_pass(signed), workers, self.snapshot.control_plane)]
+            run_passes(plays, passes, halt, change=turn, allow_degraded=self.options.allow_degraded)
             with plays.step("Remove the requests from the nodes"):
                 plays.play("certificate_requests.yml", certificates_answered=signed.answered)
 

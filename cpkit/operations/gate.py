@@ -1,63 +1,85 @@
-"""Say whether a node may go down, and whether it is back."""
+"""Answer whether a node is safe to take down, or whether it is back."""
 
 from dataclasses import dataclass
 from typing import Literal
 
 from cpkit.errors import Exit, require_known
-from cpkit.health.checks import CHECKS, Finding, exit_code, group_findings, wait_until_healthy
+from cpkit.health.checks import CHECKS, Finding, exit_code, group_findings
 from cpkit.health.gate import gate_after, gate_before
 from cpkit.health.kubelets import unready_nodes
 from cpkit.inventory.cluster import Cluster
-from cpkit.snapshot.collect import collect
+from cpkit.snapshot.collect import collect, collect_again
 from cpkit.snapshot.model import Snapshot
+from cpkit.waiting import wait_for
 
 MAY_NOT = "must stay up"
 
 
 @dataclass(frozen=True)
 class Question:
-    """What is asked of one node."""
+    """The gate to run for one node."""
 
     stage: Literal["before", "after"]
     node: str
-    wait: float = 0.0  # seconds to keep looking until the answer is yes
+    wait: float = 0.0  # seconds to wait for the gate to open
     allow_degraded: bool = False
     ignore: frozenset[str] = frozenset()
-    pods: bool = False  # whether kubelets count as well; a change of the control plane goes on without them
+    pods: bool = False  # whether kubelets count too; control-plane changes do not need them
 
 
-def ask_gate(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
-    """The findings of the last look; UsageError when there is no such node or check."""
+def ask_gate(cluster: Cluster, question: Question) -> tuple[Finding, ...]:
+    """Wait for a gate to open, and return its last findings."""
     names = dict.fromkeys([*(node.name for node in cluster.nodes), *cluster.members])
-    require_known([asked.node], names, "a node of the inventory")
-    require_known(asked.ignore, CHECKS, "a check")
+    require_known([question.node], names, "a node of the inventory")
+    require_known(question.ignore, CHECKS, "a check")
+    snapshot: Snapshot | None = None
+    findings: tuple[Finding, ...] = ()
 
-    def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
-        if asked.stage == "before":
-            found = gate_before(snapshot, asked.node, allow_degraded=asked.allow_degraded, ignore=asked.ignore)
-            others = asked.node in snapshot.workers and not asked.allow_degraded
-            wanted = snapshot.workers.keys() - {asked.node} if others else set()
-        else:
-            found = gate_after(snapshot, asked.node, ignore=asked.ignore)
-            wanted = {asked.node} - snapshot.load_balancers.keys()
-        unready = unready_nodes(snapshot, wanted) if asked.pods else []
-        return found + tuple(each for each in unready if each.check not in asked.ignore)
+    def poll() -> tuple[Finding, ...]:
+        nonlocal snapshot, findings
+        # Reading every host at each poll would take CPU time from the component that is starting.
+        hosts = hosts_to_poll(cluster, question.node, findings) if question.stage == "after" else None
+        snapshot = collect_again(cluster, snapshot, hosts) if snapshot and hosts else collect(cluster)
+        findings = _judge(snapshot, question)
+        return findings
 
-    return wait_until_healthy(lambda: collect(cluster), judge, deadline=asked.wait)[1]
+    return wait_for(poll, lambda latest: not any(finding.blocks for finding in latest), timeout=question.wait)
 
 
-def format_gate_answer(asked: Question, findings: tuple[Finding, ...]) -> str:
-    """The answer in words, and what speaks against it."""
+def hosts_to_poll(cluster: Cluster, node: str, findings: tuple[Finding, ...]) -> set[str] | None:
+    """Name the hosts whose facts can clear these findings, or None if that takes the whole cluster and etcd."""
+    hosts = {node}
+    for finding in (finding for finding in findings if finding.blocks):
+        if finding.check.startswith("lb."):
+            hosts.update(balancer.name for balancer in cluster.load_balancers)
+        elif finding.check.startswith("etcd.") or CHECKS[finding.check].scope == "cluster":
+            return None
+    return hosts
+
+
+def _judge(snapshot: Snapshot, question: Question) -> tuple[Finding, ...]:
+    node, ignore = question.node, question.ignore
+    if question.stage == "after":
+        return gate_after(snapshot, node, ignore=ignore, pods=question.pods)
+    findings = gate_before(snapshot, node, allow_degraded=question.allow_degraded, ignore=ignore)
+    if not question.pods or node not in snapshot.workers or question.allow_degraded:
+        return findings
+    unready = unready_nodes(snapshot, snapshot.workers.keys() - {node})
+    return findings + tuple(finding for finding in unready if finding.check not in ignore)
+
+
+def format_gate_answer(question: Question, findings: tuple[Finding, ...]) -> str:
+    """Describe a gate's result, with the findings that keep it closed."""
     words = {
         "before": {Exit.OK: "is safe to take down", Exit.REFUSED: MAY_NOT, Exit.UNKNOWN: MAY_NOT},
         "after": {Exit.OK: "is back", Exit.REFUSED: "is not back", Exit.UNKNOWN: "may not be back"},
     }
     code = exit_code(findings)
-    lines = [f"{asked.node} {words[asked.stage][code]}"]
-    shown = [found for found in findings if found.blocks or (code == Exit.OK and found.check == "gate.floor")]
+    lines = [f"{question.node} {words[question.stage][code]}"]
+    shown = [one for one in findings if one.blocks or (code == Exit.OK and one.check == "gate.floor")]
     for group in group_findings(shown):
         first = group[0]
-        where = f"{first.node}: " if first.node not in {"", asked.node} else ""
+        where = f"{first.node}: " if first.node not in {"", question.node} else ""
         more = f" and {len(group) - 1} more" if len(group) > 1 else ""
         lines.append(f"  {first.check}{more}: {where}{first.text}")
         if first.hint:

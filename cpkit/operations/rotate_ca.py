@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives import hashes
 
 from cpkit.availability import Monitor
 from cpkit.change.frame import monitored, open_change
-from cpkit.change.kubelets import require_ready
 from cpkit.change.leaves import collect_from_all
 from cpkit.change.passes import collect_and_log_leader, run_passes
 from cpkit.change.plays import Plays
@@ -173,8 +172,8 @@ def services_to_restart(stage: Stage, names: Iterable[Name]) -> tuple[str, ...]:
 
 def stage_pass(stage: Stage, new: Mapping[Name, str], variables: Mapping[str, object]) -> Pass:
     units = services_to_restart(stage, new)
-    given = {**variables, "ca_rotation_stage": stage, "ca_rotation_restart": list(units), "gate_asked": True}
-    return Pass(STAGE_TITLES[stage], PLAYBOOK, stage_done(stage, new), given, stops_etcd=ETCD in units)
+    given = {**variables, "ca_rotation_stage": stage, "ca_rotation_restart": list(units)}
+    return Pass(STAGE_TITLES[stage], PLAYBOOK, stage_done(stage, new), given, tags="nodes", stops_etcd=ETCD in units)
 
 
 def stage_done(stage: Stage, new: Mapping[Name, str]) -> Callable[[Snapshot, str], bool]:
@@ -561,11 +560,11 @@ class CaRotation:
             self.plays.run.write("target", names=names, new=self.succession.fingerprints)
             for stage in STAGES:
                 if self._take_nodes_through(stage, halt) == "done":
-                    self._publish(stage)
+                    self._publish(stage, halt)
                     with self.plays.step(f"{STAGE_TITLES[stage]}: verify with handshakes"):
                         self._verify(stage, account)
                     self._withdraw(stage)
-                    self._renew_kubelets(stage)
+                    self._renew_kubelets(stage, halt)
                     if stage == "issue":
                         self._restart_addons()
                 if stage == "issue" and self._pauses():
@@ -582,21 +581,27 @@ class CaRotation:
                 plays,
                 [stage_pass(stage, new, {"ca_rotation_descriptor": descriptor})],
                 halt,
-                change=lambda turn: plays.change_node(turn, tags="nodes"),
                 restarts=self.monitor,
                 probe=lambda: mark_unread_nodes(look()),
                 allow_degraded=self.options.allow_degraded,
             )
         return "verified before" if not turns and is_beyond(mark_unread_nodes(look()), stage, new) else "done"
 
-    def _publish(self, stage: Stage) -> None:
+    def _publish(self, stage: Stage, halt: Halt) -> None:
         """Give the CAs that are trusted from now on to load balancers and Pods."""
         if "cluster" not in self.succession.names or stage == "issue":
             return
         bundle = self.succession.at("issue" if stage == "trust" else stage).cluster.bundle_pem
-        if self.cluster.load_balancers:
-            with self.plays.step(f"{STAGE_TITLES[stage]} on the load balancers"):
-                self.plays.play(PLAYBOOK, tags="load_balancers", load_balancer__authority=bundle, gate_asked=True)
+        balancers = Pass(
+            f"{STAGE_TITLES[stage]} in HAProxy",
+            PLAYBOOK,
+            variables={"load_balancer__authority": bundle},
+            hosts=tuple(node.name for node in self.cluster.load_balancers),
+            include=tuple(node.name for node in self.cluster.control_plane),
+            tags="load_balancers",
+            disruptive=False,
+        )
+        run_passes(self.plays, [balancers], halt, allow_degraded=self.options.allow_degraded)
         with self.plays.step(f"{STAGE_TITLES[stage]} in every namespace"):
             publish_cas(admin_api(self.cluster), bundle, self.plays.listener)
 
@@ -618,12 +623,18 @@ class CaRotation:
                 )
                 withdraw_cas(admin_api(self.cluster), old - new)
 
-    def _renew_kubelets(self, stage: Stage) -> None:
+    def _renew_kubelets(self, stage: Stage, halt: Halt) -> None:
         """Have every node trust what is trusted from now on, before the old CA goes and once it is gone."""
         if "cluster" in self.succession.names and stage != "trust":
-            with self.plays.step(f"{STAGE_TITLES[stage]} on the kubelets"):
-                self.plays.play("steps/kubelet_ca.yml")
-                require_ready(self.cluster, [node.name for node in self.cluster.control_plane + self.cluster.workers])
+            kubelets = Pass(
+                f"{STAGE_TITLES[stage]} in the kubelet",
+                "steps/kubelet_ca.yml",
+                hosts=tuple(collect_from_all(self.cluster).kubelets),
+                include=tuple(node.name for node in self.cluster.control_plane),
+                disruptive=False,
+                stops_kubelet=True,
+            )
+            run_passes(self.plays, [kubelets], halt, allow_degraded=self.options.allow_degraded)
 
     def _restart_addons(self) -> None:
         """Have cpkit's Pods read the new CA and get a token of the new key, which they would do too late."""

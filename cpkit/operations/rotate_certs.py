@@ -10,11 +10,10 @@ from cpkit.change.frame import monitored, open_change
 from cpkit.change.leaves import (
     FIXED_BY_ROTATION,
     ROTATE_PLAYBOOK,
-    WORKERS_PLAYBOOK,
     RotateCertsOptions,
     format_leaves,
+    on_workers,
     renewal_pass,
-    require_served,
 )
 from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
@@ -34,7 +33,6 @@ from cpkit.snapshot.collect import collect, read_restore_facts
 from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.leaves import DueLeaf, RenewalTarget, due_leaves, leaf_serials
 from cpkit.snapshot.model import Snapshot
-from cpkit.text import join
 
 OPERATION = "rotate-certs"
 RECOVER_PLAYBOOK = "renew_expired_certs.yml"
@@ -191,14 +189,11 @@ def _renew_leaves(plays: Plays, plan: RotationPlan, options: RotateCertsOptions,
             begun = True
         plays.change_node(now)
 
-    reachable = ",".join(name for name, facts in snapshot.control_plane.items() if facts.host is not None)
-    with stop_after_node(plays.listener) as halt, plays.locked(reachable):
-        run_passes(plays, [renewal_pass(plan.target)], halt, change=turn, allow_degraded=options.allow_degraded)
-        if workers := [node for node in plan.order if node in snapshot.workers]:
-            with plays.step(f"Renew certificates on {join(workers)}", nodes=workers, kind="Renew certificates"):
-                limit = ",".join([reachable, *workers])
-                plays.play(WORKERS_PLAYBOOK, limit=limit, certificates_target=plan.target.variables())
-                require_served(plays.cluster, workers)
+    reachable = [name for name, facts in snapshot.control_plane.items() if facts.host is not None]
+    renewal, workers = renewal_pass(plan.target), [node for node in plan.order if node in snapshot.workers]
+    with stop_after_node(plays.listener) as halt, plays.locked(",".join(reachable)):
+        passes = [renewal, on_workers(renewal, workers, reachable)]
+        run_passes(plays, passes, halt, change=turn, allow_degraded=options.allow_degraded)
 
 
 def _playbook_variables(renewal: Renewal) -> dict[str, Any]:

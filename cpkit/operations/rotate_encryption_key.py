@@ -295,7 +295,7 @@ class EncryptionRotation:
         text = with_keys(first.rest, self.plan.wanted(stage))
         with secrets_descriptor({ENCRYPTION: text}) as descriptor, stop_after_node(self.listener) as halt:
             inheriting = replace(plays, keep_open=(descriptor,))
-            variables = {"encryption_keys_descriptor": descriptor, "gate_asked": True}
+            variables = {"encryption_keys_descriptor": descriptor}
             step = Pass(STAGE_TITLES[stage], PLAYBOOK, stage_done(self.plan, stage), variables)
             run_passes(inheriting, [step], halt)
         if halt.asked:  # during the last node

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
@@ -225,6 +225,20 @@ def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
         etcd=etcd_facts(answers),
         endpoint=probe,
     )
+
+
+def collect_again(cluster: Cluster, snapshot: Snapshot, names: Collection[str]) -> Snapshot:
+    """Update the facts of some hosts in a snapshot. Those of the other hosts and of etcd stay as they were."""
+    deadline, nodes = patience(cluster), [node for node in cluster.nodes if node.name in names]
+    reading = Reading(cluster, CommonRevision((), 0), Future(), monotonic() + deadline - RETURN_TIME)
+
+    def visit(node: Node) -> Visit:
+        with connect(node) as connection:
+            return Visit(_read_facts(connection, reading), Answer(MemberStatus()))
+
+    taken, visits = time.time(), fan_out(nodes, visit, deadline=deadline)
+    facts = {node.name: _visit_or_error(node, visits[node.name]).facts for node in nodes}
+    return replace(snapshot, taken=taken, nodes={**snapshot.nodes, **facts})
 
 
 def collect_until(cluster: Cluster, complete: Callable[[Snapshot], bool], *, timeout: float) -> Snapshot:

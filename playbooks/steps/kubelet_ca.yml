@@ -10,7 +10,7 @@
         lock_paths: "{{ lookup('cpkit', 'pki_paths') }}"
 
 - name: Install the current CAs for the kubelets, one node at a time
-  hosts: control_plane:worker
+  hosts: "{{ rolling_hosts | default(['control_plane', 'worker']) }}"
   become: true
   serial: 1
   any_errors_fatal: true

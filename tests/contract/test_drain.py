@@ -7,7 +7,6 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,8 +16,8 @@ import pytest
 
 from cpkit import kube
 from cpkit.change import drain as draining
-from cpkit.change import kubelets
 from cpkit.change.drain import drain
+from cpkit.change.passes import ApiDrainer
 from cpkit.change.refusals import plan_drain
 from cpkit.change.rolling import Halt
 from cpkit.change.workloads import ClosedBudget, read_closed_budgets, read_pods
@@ -319,15 +318,14 @@ def test_no_other_node_is_drained_while_evicted_pods_are_missing(
 
     changed = []
 
-    def play(_playbook: str, *, limit: str, **_variables: object) -> None:
-        count_ready(1)
-        changed.append(limit)
-
     def upgrade(*names: str, timeout: float = 3) -> None:
-        plays = SimpleNamespace(cluster=cluster, play=play, listener=TextView(), step=lambda *_, **_more: nullcontext())
-        kubelets.change_kubelets(plays, names, Halt(), {}, verb="Upgrade", at_once=1, drain_timeout=timeout)
+        drainer = ApiDrainer(SimpleNamespace(cluster=cluster, listener=TextView()), Halt(), timeout)
+        for name in names:
+            drainer.drain([name])
+            count_ready(1)
+            changed.append(name)
+            drainer.uncordon([name])
 
-    monkeypatch.setattr(kubelets, "require_ready", lambda *_words: None)  # no kubelet runs here
     count_ready(2)
     missing = r"node1 .* ReplicaSet default/shop \(1 of 2"
     with pytest.raises(CpkitError, match=missing):

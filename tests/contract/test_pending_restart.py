@@ -63,6 +63,25 @@ def test_a_change_restarts_once_and_leaves_no_mark(node: Node) -> None:
     assert node.restarts == 1
 
 
+def test_a_deferred_change_writes_the_files_and_leaves_the_restart_to_the_next_call(node):
+    assert node.write_file("after", "defer").changed
+    assert (node.file.read_text(), node.restarts, node.mark.exists()) == ("after", 0, True)
+    assert node.write_file("after", "restart").changed
+    assert (node.restarts, node.mark.exists()) == (1, False)
+
+
+def test_a_rollback_can_leave_some_files_as_they_are(node, tmp_path):
+    previous, other = tmp_path / "kept", tmp_path / "other"
+    for path in (node.file, other):
+        path.write_text("after")
+        saved = previous / str(path).lstrip("/")
+        saved.parent.mkdir(parents=True, exist_ok=True)
+        saved.write_text("before")
+    answer = run_module("cpkit_rollback", {"path": str(previous), "state": "restored", "skip": [str(other)]})
+    assert answer.values["paths"] == [str(node.file)]
+    assert (node.file.read_text(), other.read_text(), previous.exists()) == ("before", "after", False)
+
+
 def test_a_missed_restart_is_made_up_for_although_the_files_are_right(node: Node) -> None:
     node.pending.mkdir(exist_ok=True)
     node.mark.touch()

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cpkit.errors import Exit
-from cpkit.operations.reconfigure import BALANCERS, COMPONENTS, KUBELETS
+from cpkit.operations.reconfigure.plan import BALANCERS, COMPONENTS, KUBELETS
 from tests.e2e.background import in_background
 from tests.e2e.certificates import renewed, serials
 from tests.e2e.cluster import bootstrap, wait_until

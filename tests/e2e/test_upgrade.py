@@ -45,7 +45,7 @@ def test_the_plan_lists_every_step_and_changes_nothing(cluster):
     starts = cluster.unit_starts()
     plan = cluster.lab.json("upgrade", "plan", *TARGET)
     leader = cluster.health().leader
-    components = [["etcd"], ["kube-apiserver"], ["kube-controller-manager", "kube-scheduler"]]
+    components = [["etcd", "kube-apiserver"], ["kube-controller-manager", "kube-scheduler"]]
     assert [planned["components"] for planned in plan["rounds"]] == components
     assert all(planned["nodes"][2:] == [leader] for planned in plan["rounds"])
     assert {change["running"] for change in plan["changes"] if change["component"] == "etcd"} == {OLD_ETCD}

@@ -112,7 +112,7 @@ def test_from_every_mixture_of_stages_all_nodes_finish_and_none_goes_back(names:
         touched: list[tuple[str, Stage]] = []
 
         def play(turn: Turn, reached: dict[str, int] = reached, touched: list[tuple[str, Stage]] = touched) -> None:
-            stage: Stage = turn.step.variables["ca_rotation_stage"]
+            stage: Stage = turn.change.variables["ca_rotation_stage"]
             number = STAGES.index(stage) + 1
             assert reached[turn.node] < number, f"{turn.node} at {reached[turn.node]} is taken to {number}"
             assert min(reached.values()) >= number - 1, (

@@ -7,31 +7,30 @@ from typing import Any
 
 from cpkit.change.refusals import refuse_version_changes
 from cpkit.change.rolling import pending_nodes
-from cpkit.operations.reconfigure import (
+from cpkit.operations.reconfigure.changes import (
     AUTHENTICATION,
+    Change,
+    Diff,
+    changes_from_events,
+    interrupted_changes,
+    leaf_changes,
+    node_changes,
+)
+from cpkit.operations.reconfigure.describe import format_drift
+from cpkit.operations.reconfigure.plan import (
     BALANCERS,
     COMPONENTS,
     FILES,
     FINISH,
-    FIXED_SETTINGS,
     LEAVES,
     REGISTER,
     STOPPED,
-    UNITS,
-    Change,
-    Diff,
-    ReconfigureResult,
-    changes_from_events,
-    format_drift,
     group_of,
-    interrupted_changes,
-    leaf_changes,
-    node_changes,
+    group_pass,
     plan_changes,
-    refuse_fixed_settings,
-    refuse_issuers,
-    restart_passes,
 )
+from cpkit.operations.reconfigure.reconfigure import ReconfigureResult
+from cpkit.operations.reconfigure.refusals import FIXED_SETTINGS, UNITS, refuse_fixed_settings, refuse_issuers
 from cpkit.output.reconfigure import drift_json, reconfigure_summary
 from cpkit.snapshot.model import Snapshot
 from tests.unit.cases import cases
@@ -181,22 +180,15 @@ def test_only_chosen_nodes_are_changed_and_the_others_are_named() -> None:
     )
 
 
-def test_a_node_is_pending_until_its_own_turn_is_over() -> None:
-    finished: set[tuple[str, str]] = set()
-    (step,) = restart_passes(
-        plan_changes(HEALTHY, [restart("cp1", "kube-scheduler"), restart("cp2", "kube-scheduler")]), finished
-    )
-    assert set(pending_nodes(step, HEALTHY)) == {"cp1", "cp2"}
-    finished |= {(COMPONENTS[0].name, "cp1"), (step.name, "cp2")}
-    assert pending_nodes(step, HEALTHY) == ("cp1",)
-    finished.add((step.name, "cp1"))
-    assert not pending_nodes(step, HEALTHY)
+def test_a_node_is_pending_until_it_was_visited() -> None:
+    change = group_pass(COMPONENTS[-1], ("cp1", "cp2"), HEALTHY)
+    assert set(pending_nodes(change, HEALTHY)) == {"cp1", "cp2"}
+    assert pending_nodes(change, HEALTHY, {"cp2"}) == ("cp1",)
+    assert not pending_nodes(change, HEALTHY, {"cp1", "cp2"})
 
 
-def test_only_the_etcd_pass_hands_leadership_over_and_empty_passes_are_left_out() -> None:
-    passes = restart_passes(plan_changes(HEALTHY, all_changes()), ())
-    assert [each.stops_etcd for each in passes] == [True, False, False]
-    assert not restart_passes(plan_changes(HEALTHY, [Change("cp1", "files", "write", ("/x",))]), ())
+def test_only_the_etcd_pass_transfers_leadership() -> None:
+    assert [group_pass(group, NODES, HEALTHY).stops_etcd for group in COMPONENTS] == [True, False, False]
 
 
 @cases("fixed", [each for each in FIXED_SETTINGS if each.path.startswith(UNITS)])
@@ -208,7 +200,7 @@ def test_a_fixed_flag_can_be_corrected_on_some_nodes_but_not_changed_on_all(
     before, after = (unit_text(**{"a": "1", name: value, "z": "2"}) for value in ("here", "there"))
     changes = [restart(node, component, (fixed.path, before, after)) for node in NODES]
     (refusal,) = refuse_fixed_settings(changes, (NODES, LBS))
-    assert "here on the nodes, and there in the inventory" in refusal.text
+    assert "here on the hosts but there in the inventory" in refusal.text
     for some in (changes[:1], changes[:2], changes[1:]):
         assert not list(refuse_fixed_settings(some, (NODES, LBS)))
     other = [restart(node, component, (fixed.path, before, before.replace("=1", "=3"))) for node in NODES]

@@ -7,7 +7,7 @@ from cpkit.change.refusals import refuse_workers_alone
 from cpkit.errors import Refused
 from cpkit.health.bootstrap import bootstrap_stage
 from cpkit.health.checks import judge
-from cpkit.operations.reconfigure import node_changes, timer_changes
+from cpkit.operations.reconfigure.changes import node_changes, timer_changes
 from cpkit.versions import Version
 from tests.unit.health_snapshots import Raw, host, snapshot_with, unreachable
 

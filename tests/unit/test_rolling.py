@@ -96,7 +96,7 @@ class FakeCluster:
     def play(self, turn: Turn) -> None:
         self.played.append(turn.node)
         assert turn.node not in self.unreachable
-        self.marks[turn.node] = int(turn.step.variables["mark"])
+        self.marks[turn.node] = int(turn.change.variables["mark"])
         self.on_play(turn)
 
     def step_down(self, snapshot: Snapshot, node: str) -> None:
@@ -204,7 +204,7 @@ def test_the_leader_hands_over_before_its_etcd_stops_and_once_a_pass(size: int) 
 def test_a_pass_is_done_on_all_nodes_before_the_next_begins() -> None:
     fake = FakeCluster()
     turns = fake.run(mark(1), mark(2))
-    assert [(turn.step.name, turn.node) for turn in turns] == [
+    assert [(turn.change.name, turn.node) for turn in turns] == [
         (name, node) for name in ("Mark 1", "Mark 2") for node in ("cp1", "cp3", "cp2")
     ]
 
@@ -230,7 +230,7 @@ def test_a_failed_playbook_stops_the_run() -> None:
 def test_a_playbook_that_succeeds_without_effect_stops_the_run() -> None:
     fake = FakeCluster()
     fake.on_play = lambda _: fake.marks.clear()
-    with pytest.raises(CpkitError, match=r"Mark 1 on cp1: the node is not back: rolling\.done") as caught:
+    with pytest.raises(CpkitError, match=r"Mark 1 on cp1: the host did not become healthy: rolling\.done") as caught:
         fake.run()
     assert caught.value.code == Exit.FAILED
     assert fake.played == ["cp1"]
@@ -239,7 +239,7 @@ def test_a_playbook_that_succeeds_without_effect_stops_the_run() -> None:
 def test_a_node_that_does_not_come_back_stops_the_run() -> None:
     fake = FakeCluster()
     fake.on_play = lambda turn: fake.unhealthy.add(turn.node)
-    with pytest.raises(CpkitError, match=r"Mark 1 on cp1: the node is not back: api.ready") as caught:
+    with pytest.raises(CpkitError, match=r"Mark 1 on cp1: the host did not become healthy: api.ready") as caught:
         fake.run()
     assert caught.value.code == Exit.FAILED
     assert fake.played == ["cp1"]
@@ -274,7 +274,7 @@ def test_a_slow_node_is_waited_for() -> None:
 def test_an_unhealthy_node_blocks_all_others() -> None:
     fake = FakeCluster(marked=("cp1",))
     fake.unhealthy.add("cp1")
-    with pytest.raises(Refused, match=r"cp3 may not be touched now: api.ready: cp1") as caught:
+    with pytest.raises(Refused, match=r"cp3 is not safe to change: api.ready: cp1") as caught:
         fake.run()
     assert caught.value.code == Exit.REFUSED
     assert fake.played == []
@@ -321,7 +321,7 @@ def test_an_unreachable_node_blocks_all_others() -> None:
 def test_with_allow_degraded_the_rest_is_done_and_the_unreachable_node_is_named() -> None:
     fake = FakeCluster(5)
     fake.unreachable.add("cp3")
-    with pytest.raises(Unreachable, match="cp3: unknown whether it is done") as caught:
+    with pytest.raises(Unreachable, match="cp3: cannot tell if the host has the change") as caught:
         fake.run(allow_degraded=True)
     assert caught.value.code == Exit.UNKNOWN
     assert fake.played == ["cp1", "cp4", "cp5", "cp2"]
@@ -396,7 +396,7 @@ def test_a_node_whose_change_is_lost_stops_the_run() -> None:
             fake.marks["cp1"] = 0
 
     fake.on_play = undo
-    with pytest.raises(CpkitError, match="cp1: the node is not back"):
+    with pytest.raises(CpkitError, match="cp1: the host did not become healthy"):
         fake.run()
     assert fake.played == ["cp1", "cp3"]
 

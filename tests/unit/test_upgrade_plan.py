@@ -130,11 +130,10 @@ def test_an_etcd_too_old_for_the_minor_is_a_usage_error() -> None:
 # Order
 
 
-def test_etcd_is_first_then_api_servers_then_controllers_each_with_the_leader_last() -> None:
+def test_etcd_and_api_servers_are_first_then_controllers_each_with_the_leader_last() -> None:
     found = plan_upgrade(cluster_at(), NEXT)
     assert [each.components for each in found.rounds] == [
-        ("etcd",),
-        ("kube-apiserver",),
+        ("etcd", "kube-apiserver"),
         ("kube-controller-manager", "kube-scheduler"),
     ]
     assert {each.nodes for each in found.rounds} == {("cp1", "cp3", "cp2")}
@@ -157,8 +156,11 @@ def test_a_pass_with_nothing_to_do_is_not_in_the_plan() -> None:
 def test_an_interrupted_upgrade_resumes_with_the_remaining_nodes(new: tuple[bool, ...]) -> None:
     overrides = {f"{name}_etcd": "3.7.3" for name, done in zip(NODES, new, strict=True) if done}
     found = plan_upgrade(cluster_at(**overrides), NEXT)
+    assert found.rounds[0].components == (("kube-apiserver",) if all(new) else ("etcd", "kube-apiserver"))
+    overrides |= {name.replace("etcd", "kube_apiserver"): "1.37.2" for name in overrides}
     left = [name for name in ("cp1", "cp3", "cp2") if f"{name}_etcd" not in overrides]
-    assert [list(each.nodes) for each in found.rounds if each.components == ("etcd",)] == ([left] if left else [])
+    rounds = plan_upgrade(cluster_at(**overrides), NEXT).rounds
+    assert [list(each.nodes) for each in rounds if "etcd" in each.components] == ([left] if left else [])
     assert found.begun == (0 < sum(new) < 3)
     assert found.refusals == ()
 
@@ -196,10 +198,7 @@ def test_a_node_is_done_when_it_runs_the_version_and_will_after_a_restart(
 
 def test_only_chosen_nodes_are_touched_and_controllers_wait_for_all_api_servers() -> None:
     found = plan_upgrade(cluster_at(), NEXT, only={"cp1"})
-    assert [(each.components, each.nodes) for each in found.rounds] == [
-        (("etcd",), ("cp1",)),
-        (("kube-apiserver",), ("cp1",)),
-    ]
+    assert [(each.components, each.nodes) for each in found.rounds] == [(("etcd", "kube-apiserver"), ("cp1",))]
     assert found.left == ("Upgrade the controllers",)
     others_done = cluster_at(cp2_kube_apiserver="1.37.2", cp3_kube_apiserver="1.37.2")
     found = plan_upgrade(others_done, NEXT, only={"cp1"})
@@ -210,6 +209,34 @@ def test_only_chosen_nodes_are_touched_and_controllers_wait_for_all_api_servers(
 def test_nothing_is_left_to_do_when_all_run_the_target() -> None:
     snapshot = cluster_at("1.37.2", "3.7.3")
     assert all(pending_nodes(each, snapshot) == () for each in upgrade_passes(snapshot, NEXT))
+
+
+def visits(snapshot, wanted, kubelets):
+    passes = upgrade_passes(snapshot, wanted, kubelets=kubelets)
+    return [(change.name, change.hosts, change.drains, change.disruptive) for change in passes]
+
+
+def test_an_upgrade_visits_a_control_plane_node_twice_and_a_worker_once():
+    assert visits(cluster_at(), NEXT, (*NODES, "wk1")) == [
+        ("Upgrade etcd and kube-apiserver", None, False, True),
+        ("Upgrade the controllers and kubelet", NODES, True, True),
+        ("Upgrade the controllers", None, False, True),  # for nodes without an outdated kubelet
+        ("Upgrade kubelet", ("wk1",), True, False),
+    ]
+
+
+def test_kubelets_are_upgraded_alone_if_the_controllers_are_done():
+    assert visits(cluster_at("1.37.2", "3.7.3"), NEXT, NODES)[-2:] == [
+        ("Upgrade the controllers", None, False, True),
+        ("Upgrade kubelet", NODES, True, False),
+    ]
+
+
+def test_a_rollback_changes_one_component_at_a_time_and_kubelets_first():
+    back = replace(target("1.36.3"), verb="Roll back")
+    assert [name for name, *_ in visits(cluster_at("1.37.2", "3.7.3"), back, NODES)] == [
+        f"Roll back {name}" for name in ("kubelet", "the controllers", "kube-apiserver", "etcd")
+    ]
 
 
 # Refusals
@@ -300,7 +327,7 @@ def test_a_node_with_a_stopped_api_server_comes_first(to: str, *, kept: bool) ->
     found = plan_upgrade(stopped("cp3", selected="1.36.99", kept=kept), target(to))
     assert found.refusals == ()
     assert (found.rounds[0].name, found.rounds[0].nodes) == (BRING_BACK.name, ("cp3",))
-    assert found.rounds[1].components == ("kube-apiserver",)
+    assert found.rounds[1].components[-1] == "kube-apiserver"
     assert found.rounds[1].nodes[0] == "cp3"
 
 

@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from cpkit.change.components import Target, allowed_downgrade
+from cpkit.change.components import CONTROLLERS, Target, allowed_downgrade
 from cpkit.change.refusals import refuse_newer_kubelets, require_inventory_versions
 from cpkit.change.rolling import pending_nodes
 from cpkit.errors import Refused, UsageError
 from cpkit.health.checks import judge
 from cpkit.operations.nodes.state import refuse_unfinished_change
-from cpkit.operations.upgrade.passes import upgrade_passes
+from cpkit.operations.upgrade.passes import group_pass, upgrade_passes
 from cpkit.operations.upgrade.plan import plan_upgrade
 from cpkit.operations.upgrade.target import finalize_target, rollback_target, upgrade_target
 from cpkit.snapshot.model import Snapshot
@@ -77,7 +77,7 @@ def test_a_node_is_done_when_it_emulates_and_will_after_a_restart(now: str, afte
     for component in ("kube-controller-manager", "kube-scheduler"):
         part = found.components[component]
         found.components[component] = type(part)(part.running, part.selected, now, after_restart)
-    assert upgrade_passes(snapshot, NEW)[-1].done(snapshot, "cp1") is done
+    assert group_pass(CONTROLLERS, NEW).done(snapshot, "cp1") is done
 
 
 # Finalize

@@ -1,56 +1,51 @@
 """The passes of an upgrade, and when a node is done."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from cpkit.change.components import COMPONENTS, Group, Target, component_on_node, groups_of, version_on_node
-from cpkit.change.rolling import BRING_BACK, Pass, is_known
+from cpkit.change.components import (
+    API_SERVER,
+    COMPONENTS,
+    CONTROLLERS,
+    ETCD,
+    ETCD_AND_API_SERVER,
+    Group,
+    Target,
+    component_on_node,
+    groups_of,
+    running_versions,
+    version_on_node,
+)
+from cpkit.change.kubelets import has_kubelet
+from cpkit.change.rolling import BRING_BACK, Pass, is_known, pending_nodes
 from cpkit.snapshot.model import Snapshot
 
 
 def has_target(snapshot: Snapshot, node: str, component: str, target: Target) -> bool:
-    """Whether a component runs the target's version, and would start with it again. kubeadm itself chooses etcd's."""
+    """Whether a component runs the target version, and would again after a restart. kubeadm chooses etcd's itself."""
     if component == "etcd" and snapshot.plan.layout == "kubeadm":
         return True
-    found = component_on_node(snapshot, node, component)
+    state = component_on_node(snapshot, node, component)
     wanted = str(target.of(component)), target.emulated_by(component)
-    return (found.running, found.emulates) == wanted == (found.selected, found.would_emulate)
+    return (state.running, state.emulates) == wanted == (state.selected, state.would_emulate)
 
 
 def is_up(snapshot: Snapshot, node: str) -> bool:
-    """Whether every component of a node runs, and no change of it was interrupted."""
+    """Whether all of a node's control-plane components are running, with no interrupted change."""
     return BRING_BACK.done(snapshot, node) and all(
         component_on_node(snapshot, node, name).running for name in COMPONENTS
     )
 
 
-def upgrade_passes(snapshot: Snapshot, target: Target, only: Collection[str] = ()) -> tuple[Pass, ...]:
-    """The passes of an upgrade, in order; with `only`, other nodes are left for another run."""
-    # kubeadm goes on by itself with what was interrupted.
-    own = snapshot.control_plane if snapshot.plan.layout == "cpkit" else ()
-    down = any(is_known(snapshot, node) and not is_up(snapshot, node) for node in own)
-    variables = {**BRING_BACK.variables, **target.variables()}
-    passes = [replace(BRING_BACK, done=is_up, variables=variables)] if down else []
-    return (*passes, *(_upgrade_pass(group, target, only) for group in _possible_groups(snapshot, target, only)))
+def recovery_pass(snapshot: Snapshot, target: Target) -> Pass | None:
+    """Return the pass that starts stopped services, if any node needs it. kubeadm resumes its own changes."""
+    nodes = snapshot.control_plane if snapshot.plan.layout == "cpkit" else ()
+    down = any(is_known(snapshot, node) and not is_up(snapshot, node) for node in nodes)
+    return replace(BRING_BACK, done=is_up, variables=target.variables()) if down else None
 
 
-def _upgrade_pass(group: Group, target: Target, only: Collection[str]) -> Pass:
-    def done(snapshot: Snapshot, node: str) -> bool:
-        left_out = bool(only) and node not in only
-        return left_out or all(has_target(snapshot, node, component, target) for component in group.components)
-
-    variables = {**target.variables(), "gate_asked": True}
-    is_etcd = "etcd" in group.components
-    name = pass_name(group, target)
-    return Pass(name, group.playbook, done, variables, stops_etcd=is_etcd, components=group.components)
-
-
-def pass_name(group: Group, target: Target) -> str:
-    return f"{target.verb} {group.name}"
-
-
-def _possible_groups(snapshot: Snapshot, target: Target, only: Collection[str]) -> tuple[Group, ...]:
-    """All groups, but no controllers while an API server that is left out would be older than they."""
+def upgrade_groups(snapshot: Snapshot, target: Target, only: Collection[str] = ()) -> tuple[Group, ...]:
+    """List the groups of control-plane components that this run can change, in order."""
     groups = groups_of(snapshot)
     if target.back:
         return groups[::-1]
@@ -58,5 +53,64 @@ def _possible_groups(snapshot: Snapshot, target: Target, only: Collection[str]) 
         version = version_on_node(snapshot, node, "kube-apiserver")
         emulates = component_on_node(snapshot, node, "kube-apiserver").emulates
         if version is None or version < target.kubernetes or emulates not in {"", target.emulates}:
-            return tuple(group for group in groups if {"etcd", "kube-apiserver"}.issuperset(group.components))
+            groups = (ETCD, API_SERVER)  # controllers must not be newer than an API server that --only leaves out
+    pending = all(pending_nodes(group_pass(group, target, only), snapshot) for group in groups[:2])
+    older = any(target.of(name) < version for name in COMPONENTS for version in running_versions(snapshot, name))
+    if groups[0] is ETCD and pending and not older:  # a downgrade changes one component at a time
+        return (ETCD_AND_API_SERVER, *groups[2:])
     return groups
+
+
+def group_pass(group: Group, target: Target, only: Collection[str] = ()) -> Pass:
+    """Return the pass that changes a group of components. With `only`, other nodes are left for another run."""
+
+    def done(snapshot: Snapshot, node: str) -> bool:
+        left_out = bool(only) and node not in only
+        return left_out or all(has_target(snapshot, node, component, target) for component in group.components)
+
+    name, stops_etcd = f"{target.verb} {group.name}", "etcd" in group.components
+    return Pass(name, group.playbook, done, target.variables(), stops_etcd=stops_etcd, components=group.components)
+
+
+def upgrade_passes(
+    snapshot: Snapshot, target: Target, only: Collection[str] = (), kubelets: Sequence[str] = (), batch: int = 1
+) -> tuple[Pass, ...]:
+    """List the passes for the control plane and these kubelets, in order.
+
+    No kubelet may be newer than an API server, so kubelets are upgraded last and rolled back first.
+    """
+    passes = [group_pass(group, target, only) for group in upgrade_groups(snapshot, target, only)]
+    kubelet = _kubelet_pass(snapshot, target, kubelets, batch)
+    if target.back:
+        return (kubelet, *passes)
+    controllers = passes[-1]
+    if controllers.components == CONTROLLERS.components and pending_nodes(controllers, snapshot):
+        # Controllers and kubelets both wait for all API servers, but not for each other, so one visit does both.
+        both = replace(
+            kubelet,
+            name=f"{controllers.name} and kubelet",
+            done=lambda latest, node: controllers.done(latest, node) and has_kubelet(latest, node, target.kubernetes),
+            variables={**kubelet.variables, "kubelets_with_controllers": True},
+            hosts=tuple(name for name in kubelets if name in snapshot.control_plane),
+            disruptive=True,
+        )
+        passes.insert(-1, both)
+        kubelet = replace(kubelet, hosts=tuple(name for name in kubelets if name in snapshot.workers))
+    return (*passes, kubelet)
+
+
+def _kubelet_pass(snapshot: Snapshot, target: Target, nodes: Sequence[str], batch: int) -> Pass:
+    # A kubelet of another minor version restarts the static Pods on its node.
+    static = snapshot.plan.layout == "kubeadm"
+    return Pass(
+        f"{target.verb} kubelet",
+        "steps/kubeadm_kubelets.yml" if static else "steps/kubelets.yml",
+        lambda latest, node: has_kubelet(latest, node, target.kubernetes),
+        {**target.variables(), "kubelets_at_once": batch},
+        hosts=tuple(nodes),
+        batch=batch,
+        disruptive=static,
+        stops_etcd=static,
+        stops_kubelet=True,
+        drains=True,
+    )

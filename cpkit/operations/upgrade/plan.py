@@ -1,4 +1,4 @@
-"""Plan an upgrade: what is done on which nodes in which order, and what forbids it."""
+"""Plan an upgrade: its steps, their order, and any reasons to refuse it."""
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
@@ -7,7 +7,9 @@ from typing import Literal
 from cpkit.backup.keys import EncryptWith
 from cpkit.binaries.fetch import newest_patch
 from cpkit.change.components import (
+    CONTROLLERS,
     KUBERNETES,
+    Group,
     Round,
     Target,
     allowed_downgrade,
@@ -23,7 +25,7 @@ from cpkit.change.refusals import (
     refuse_bare_pods,
     refuse_runtimes,
 )
-from cpkit.change.rolling import GATE_TIMEOUT, Pass, pending_nodes
+from cpkit.change.rolling import GATE_TIMEOUT, pending_nodes
 from cpkit.change.workloads import ClosedBudget, budgets_on
 from cpkit.errors import UsageError, require_known
 from cpkit.health import gate
@@ -32,7 +34,7 @@ from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import ClusterSpec
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
 from cpkit.operations.upgrade.kubeadm import refuse_kubeadm_upgrade
-from cpkit.operations.upgrade.passes import has_target, pass_name, upgrade_passes
+from cpkit.operations.upgrade.passes import group_pass, has_target, recovery_pass, upgrade_groups
 from cpkit.operations.upgrade.refusals import (
     refuse_binaries,
     refuse_changed_settings,
@@ -50,7 +52,7 @@ from cpkit.waiting import wait_for
 
 @dataclass(frozen=True)
 class ComponentChange:
-    """The version of a component on a node, and the one it is to have."""
+    """The running and the target version of a component on a node."""
 
     node: str
     component: str
@@ -63,21 +65,21 @@ class ComponentChange:
 
 @dataclass(frozen=True)
 class UpgradePlan:
-    """What an upgrade would do, and what forbids it."""
+    """What an upgrade would do, and why it may be refused."""
 
     cluster: str
     target: Target
     changes: tuple[ComponentChange, ...]
     rounds: tuple[Round, ...]
     refusals: tuple[Refusal, ...]
-    begun: bool  # some nodes have the target already: an earlier run was interrupted
+    begun: bool  # some nodes already run the target, so an earlier run was interrupted
     remarks: tuple[str, ...] = ()
     left: tuple[str, ...] = ()  # passes that --only leaves for another run
-    then: tuple[Target, ...] = ()  # further minors, each planned anew when its turn comes
-    cancels: str = ""  # the minor of an enabled downgrade of etcd that does not lead to the target
-    kubelets: tuple[str, ...] = ()  # the Nodes that follow the control plane
-    budgets: tuple[ClosedBudget, ...] = ()  # that the drains would have to wait for
-    programs: str = "kubelet and kube-proxy"  # which they get; kubeadm runs kube-proxy in Pods
+    then: tuple[Target, ...] = ()  # later minor versions; each is planned when it is reached
+    cancels: str = ""  # the version of an enabled etcd downgrade that conflicts with the target
+    kubelets: tuple[str, ...] = ()  # the nodes whose kubelet changes
+    budgets: tuple[ClosedBudget, ...] = ()  # closed budgets that the drains would wait for
+    programs: str = "kubelet and kube-proxy"  # what changes on those nodes; kubeadm runs kube-proxy in Pods
 
     @property
     def todo(self) -> bool:
@@ -85,49 +87,48 @@ class UpgradePlan:
 
 
 def plan_upgrade(snapshot: Snapshot, target: Target, only: Collection[str] = ()) -> UpgradePlan:
-    """Plan one step on the cluster as it is now."""
-    passes = upgrade_passes(snapshot, target, only)
-    rounds = tuple(made for each in passes if (made := _make_round(each, target, snapshot)).nodes)
+    """Plan the upgrade to one target from the cluster's current state."""
+    groups, recovery = upgrade_groups(snapshot, target, only), recovery_pass(snapshot, target)
+    rounds = [_make_round(group, target, only, snapshot) for group in groups]
+    if recovery:
+        why = "first, to finish or roll back an interrupted change"
+        rounds.insert(0, Round(recovery.name, pending_nodes(recovery, snapshot), why, ("stopped services",)))
+    rounds = [planned for planned in rounds if planned.nodes]
     components = [component for group in groups_of(snapshot) for component in group.components]
     pairs = [(node, component) for node in snapshot.control_plane for component in components]
     changes = tuple(_component_change(snapshot, node, component, target) for node, component in pairs)
-    refusals = [each for pair in pairs for each in refuse_version(snapshot, *pair, target)]
+    refusals = [refusal for pair in pairs for refusal in refuse_version(snapshot, *pair, target)]
     if rounds:
         refusals += refuse_closed_gate(snapshot, rounds[0].nodes[0])
-    names = {each.name for each in passes}
+    covered = {component for group in groups for component in group.components}
     enabled = allowed_downgrade(snapshot) if "etcd" in components else ""
+    progress = ({change.done for change in changes if change.component in part} for part in (["etcd"], KUBERNETES))
     return UpgradePlan(
         cluster=snapshot.plan.cluster,
         target=target,
         changes=changes,
-        rounds=rounds,
+        rounds=tuple(rounds),
         refusals=tuple(refusals),
-        begun=any(
-            len({each.done for each in changes if each.component in part}) > 1 for part in (["etcd"], KUBERNETES)
-        ),
-        left=tuple(name for group in groups_of(snapshot) if (name := pass_name(group, target)) not in names),
+        begun=any(len(states) > 1 for states in progress),
+        left=tuple(group_pass(group, target).name for group in groups_of(snapshot) if set(group.components) - covered),
         cancels=enabled if enabled != target.etcd.series else "",
     )
 
 
 def _component_change(snapshot: Snapshot, node: str, component: str, target: Target) -> ComponentChange:
-    found, done = component_on_node(snapshot, node, component), has_target(snapshot, node, component, target)
+    state, done = component_on_node(snapshot, node, component), has_target(snapshot, node, component, target)
     wanted, will_emulate = str(target.of(component)), target.emulated_by(component)
-    return ComponentChange(node, component, found.running, wanted, done, found.emulates, will_emulate)
+    return ComponentChange(node, component, state.running, wanted, done, state.emulates, will_emulate)
 
 
-def _make_round(each: Pass, target: Target, snapshot: Snapshot) -> Round:
-    group = next((group for group in groups_of(snapshot) if group.components == each.components), None)
-    if group is None:
-        why = "started first; an interrupted change is finished or undone"
-        return Round(each.name, pending_nodes(each, snapshot), why, ("stopped services",))
-    why = group.why_back if target.back else group.why
-    return Round(each.name, pending_nodes(each, snapshot), why, group.components)
+def _make_round(group: Group, target: Target, only: Collection[str], snapshot: Snapshot) -> Round:
+    change, why = group_pass(group, target, only), group.why_back if target.back else group.why
+    return Round(change.name, pending_nodes(change, snapshot), why, group.components)
 
 
 @dataclass(frozen=True)
 class UpgradeOptions:
-    """What the user asked for."""
+    """The options of an upgrade command."""
 
     to: str = ""
     etcd: str = ""
@@ -139,22 +140,22 @@ class UpgradeOptions:
     aim: Literal["upgrade", "finalize", "rollback"] = "upgrade"
     max_unavailable: int = 1  # workers that are upgraded at once
     drain_timeout: float | None = None  # seconds
-    discard_changes: bool = False  # that kubeadm's upgrade would undo
+    discard_changes: bool = False  # accept that kubeadm overwrites manual edits
 
 
 def read_and_plan(
     cluster: Cluster, options: UpgradeOptions, target: Target | None = None
 ) -> tuple[Snapshot, UpgradePlan]:
-    """Read the cluster and plan the first step to what the user asked for, with what forbids any of the steps."""
+    """Read the cluster and plan the first minor version, with the refusals of all later ones too."""
     require_known(options.only, [node.name for node in cluster.control_plane], "a control-plane node")
     if options.to:
-        version_table().meant(options.to)  # a wrong one is refused before any machine is asked
+        version_table().meant(options.to)  # reject an invalid version before connecting to any host
     snapshot = collect(cluster)
     steps = upgrade_chain(snapshot, target or _choose_target(cluster.spec, snapshot, options))
     if options.only and snapshot.plan.layout == "kubeadm":
-        raise UsageError("--only works where cpkit runs the control plane, and here kubeadm does")
+        raise UsageError("--only is not supported for kubeadm clusters")
     if options.only and len(steps) > 1:
-        raise UsageError("--only goes one minor", hint=f"First: --to {steps[0].kubernetes}")
+        raise UsageError("--only cannot skip minor versions", hint=f"Start with: --to {steps[0].kubernetes}")
     plan, facts = plan_upgrade(snapshot, steps[0], options.only), read_api_facts(cluster)
     refusals, remarks = [*plan.refusals], [*advise(facts, steps[-1].kubernetes)]
     refusals += refuse_silent_workers(snapshot)
@@ -165,15 +166,15 @@ def read_and_plan(
         refusals += refuse_kubeadm_upgrade(cluster, snapshot, pending, outdated, discard=discard, resumed=plan.begun)
     else:
         refusals += refuse_changed_settings(cluster.spec, snapshot)
-    if steps[-1].back:  # a node that was added since the upgrade has its kubelet; that goes back first
+    if steps[-1].back:  # a node added since the upgrade has the new kubelet, which is rolled back first
         facts = replace(facts, kubelets={name: at for name, at in facts.kubelets.items() if name not in snapshot.nodes})
     for step in steps:
         refusals += refuse_by_api(facts, step.kubernetes)
         refusals += refuse_binaries(cluster, snapshot, step)
-    remarks += [f"the load balancer {name} does not serve" for name in sorted(gate.spare_balancers(snapshot))]
+    remarks += [f"load balancer {name} is not serving" for name in sorted(gate.spare_balancers(snapshot))]
     kubelets = () if options.only else outdated_kubelets(snapshot, steps[-1].kubernetes)
-    if kubelets and steps[-1].emulates:  # no kubelet may be newer than an API server behaves
-        remarks.append("kubelets follow when the upgrade is finalized")
+    if kubelets and steps[-1].emulates:  # no kubelet may be newer than the version that an API server emulates
+        remarks.append("kubelets are upgraded when the upgrade is finalized")
         kubelets = ()
     refusals += refuse_runtimes(snapshot, steps[-1].kubernetes)
     remarks += _runtime_remarks(snapshot, steps[-1].kubernetes, kubelets)
@@ -181,7 +182,7 @@ def read_and_plan(
     budgets = budgets_on(facts.budgets, kubelets)
     remarks += budget_warnings(budgets)
     if not options.no_backup and not cluster.spec.backup_store:
-        remarks.append("no backup is configured: set backup_store, or pass --no-backup to upgrade rolling")
+        remarks.append("no backup location is configured: set backup_store, or pass --no-backup to upgrade rolling")
     return snapshot, replace(
         plan,
         then=steps[1:],
@@ -194,22 +195,22 @@ def read_and_plan(
 
 
 def with_newer_patch(cluster: Cluster, plan: UpgradePlan) -> UpgradePlan:
-    """The plan with a remark, if the source of binaries says that its minor has a newer patch."""
+    """Add a remark to the plan if the source of binaries has a newer patch release."""
     newest = newest_patch(plan.target.kubernetes, cluster.spec.artifacts_source)
     if newest is None or newest <= plan.target.kubernetes:
         return plan
-    return replace(plan, remarks=(*plan.remarks, f"Kubernetes {newest} is released: --to {newest}"))
+    return replace(plan, remarks=(*plan.remarks, f"Kubernetes {newest} is available: --to {newest}"))
 
 
 def _runtime_remarks(snapshot: Snapshot, kubernetes: Version, kubelets: Collection[str]) -> Iterator[str]:
-    """Which Nodes get another containerd with their kubelet, or keep one that is older than Kubernetes wants."""
+    """Report the nodes that get a new containerd, or keep one that is older than Kubernetes recommends."""
     alike: dict[str, list[str]] = {}
     for name in outdated_runtimes(snapshot, kubernetes):
-        how = "comes with the kubelet" if name in kubelets else "is installed by cpkit reconfigure"
+        how = "is installed with the kubelet" if name in kubelets else "is installed by cpkit reconfigure"
         alike.setdefault(f"containerd {version_table().minor(kubernetes).containerd} {how}", []).append(name)
-    for each in kept_runtimes(snapshot, kubernetes):
-        if each.level == "warn":
-            alike.setdefault(f"{each.text}. {each.hint}", []).append(each.node)
+    for finding in kept_runtimes(snapshot, kubernetes):
+        if finding.level == "warn":
+            alike.setdefault(f"{finding.text}. {finding.hint}", []).append(finding.node)
     yield from (f"{join(names)}: {text}" for text, names in alike.items())
 
 
@@ -224,11 +225,11 @@ def _choose_target(spec: ClusterSpec, snapshot: Snapshot, options: UpgradeOption
 def plan_with_retries(
     cluster: Cluster, options: UpgradeOptions, target: Target | None = None
 ) -> tuple[Snapshot, UpgradePlan]:
-    """Plan anew for a while as long as only transient reasons forbid it; raise what still does."""
+    """Plan the upgrade, retrying for a while if all refusals are transient. Raise those that remain."""
 
     def is_final(planned: tuple[Snapshot, UpgradePlan]) -> bool:
         refusals = planned[1].refusals
-        return not refusals or not all(each.transient for each in refusals)
+        return not refusals or not all(refusal.transient for refusal in refusals)
 
     snapshot, plan = wait_for(lambda: read_and_plan(cluster, options, target), is_final, timeout=GATE_TIMEOUT)
     raise_refusals(plan.refusals, "cpkit upgrade plan")
@@ -236,15 +237,19 @@ def plan_with_retries(
 
 
 def format_upgrade_plan(plan: UpgradePlan) -> list[str]:
-    """What is done on which nodes in which order, what to look at, and what forbids it."""
-    lines = [_format_headline(plan), ""]
-    lines += [f"First etcd's downgrade to {plan.cancels} is cancelled."] if plan.cancels else []
-    lines += ["In this order, one node at a time:"] if plan.rounds else []
-    for number, each in enumerate(plan.rounds, 1):
-        lines += [f"  {number}. {join(each.components)} on {', '.join(each.nodes)}", f"     {each.why}"]
-    lines += [f"Then all of it to {target}" for target in plan.then]
+    """Describe a plan: its steps in order, then warnings and refusals."""
+    steps = [(f"{join(one.components)} on {', '.join(one.nodes)}", one.why) for one in plan.rounds]
+    steps += [(f"the same again, to {target}", "one minor version at a time") for target in plan.then]
     if plan.kubelets:
-        lines += [f"Then {plan.programs} on {', '.join(plan.kubelets)}", "     each node is drained first"]
+        kubelets, back = f"{plan.programs} on {', '.join(plan.kubelets)}", plan.target.back
+        together = plan.rounds and plan.rounds[-1].components == CONTROLLERS.components and not back
+        how = "; a control-plane node gets them together with its controllers" if together else ""
+        steps.insert(0 if back else len(steps), (kubelets, f"each node is drained first{how}"))
+    lines = [_format_headline(plan), ""]
+    lines += [f"The etcd downgrade to {plan.cancels} is canceled first."] if plan.cancels else []
+    lines += ["In this order, one node at a time:"] if steps else []
+    for number, (what, why) in enumerate(steps, 1):
+        lines += [f"  {number}. {what}", f"     {why}"]
     lines += [f"Left for another run: {', '.join(plan.left)}"] if plan.left else []
     lines += [f"▲ {remark}" for remark in plan.remarks]
     return lines + format_refusals(plan.refusals)
@@ -256,9 +261,11 @@ def _format_headline(plan: UpgradePlan) -> str:
     elif not plan.todo:
         state = "nothing to do"
     elif plan.target.verb == "Finalize":
-        state = "finalizes the upgrade, after which only a backup leads back"
+        state = "finalizes the upgrade; after that, only restoring a backup can undo it"
     else:
-        what = "a rollback" if plan.target.back else "an upgrade"
-        state = f"resumes {what} that was interrupted" if plan.begun else what
+        what = "rollback" if plan.target.back else "upgrade"
+        state = (
+            f"resumes an interrupted {what}" if plan.begun else f"ready to {'roll back' if plan.target.back else what}"
+        )
     blocked = ", with drains blocked by PodDisruptionBudgets" if plan.budgets and not plan.refusals else ""
     return f"{plan.cluster} to {(plan.target, *plan.then)[-1]}: {state}{blocked}"

@@ -13,21 +13,21 @@ from cpkit.operations.gate import Question, ask_gate, format_gate_answer
 
 
 class ActionModule(ActionBase):
-    """Fails with what speaks against it; changes nothing, in check mode neither."""
+    """Fails with the findings that keep the gate closed. It changes nothing, and runs in check mode too."""
 
     TRANSFERS_FILES = False
 
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Ask, and wait for the answer."""
+        """Wait for the gate to open."""
         super().run(tmp, task_vars)
-        given, variables = self._task.args, task_vars or {}
+        arguments, variables = self._task.args, task_vars or {}
         question = Question(
-            given["stage"],
+            arguments["stage"],
             variables["inventory_hostname"],
-            float(given["wait"]) * int(variables.get("cluster_timeout_scale", 1)),
-            bool(given["allow_degraded"]),
-            frozenset(given["ignore"]),
-            bool(given["pods"]),
+            float(arguments["wait"]) * int(variables.get("cluster_timeout_scale", 1)),
+            bool(arguments["allow_degraded"]),
+            frozenset(arguments["ignore"]),
+            bool(arguments["pods"]),
         )
         password = self._play_context.become_pass or ""
         try:

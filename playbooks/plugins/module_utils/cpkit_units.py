@@ -178,6 +178,8 @@ def restart(units: list[str]) -> None:
     except UnitFailed as error:
         failed = [name for name in names if not is_up(properties(name))]
         raise UnitFailed(f"{error}\n{''.join(map(journal, failed))}") from error
+    for name in names:
+        pending(name).unlink(missing_ok=True)
 
 
 def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> None:

@@ -44,9 +44,11 @@ options:
     type: bool
     default: true
   on_change:
-    description: What to do with a running unit whose files would change.
+    description:
+      - What to do with a running unit whose files would change.
+      - With V(defer), the files are written and the unit is only marked as waiting for a restart.
     type: str
-    choices: [refuse, restart, reload]
+    choices: [refuse, restart, reload, defer]
     default: refuse
   ready_url:
     description: A URL on the node that answers 200 once the unit works.
@@ -117,7 +119,7 @@ def main() -> None:
             "authentication": {"type": "str", "default": ""},
             "absent": {"type": "bool", "default": False},
             "start": {"type": "bool", "default": True},
-            "on_change": {"type": "str", "choices": ["refuse", "restart", "reload"], "default": "refuse"},
+            "on_change": {"type": "str", "choices": ["refuse", "restart", "reload", "defer"], "default": "refuse"},
             "ready_url": {"type": "str", "default": ""},
             "ready_authority": {"type": "str", "default": ""},
             "timeout": {"type": "int", "default": 60},
@@ -189,7 +191,7 @@ def _apply(wanted: dict[str, Any], plan: Plan, unit: str, change: str) -> None:
         plan.apply()
     if any("/systemd/" in path for path in plan.paths):
         systemctl("daemon-reload")
-    if not unit:
+    if not unit or (wanted["on_change"] == "defer" and not watched):
         return
     try:
         bring_up(unit, change, wanted["timeout_scale"])

@@ -15,6 +15,11 @@ options:
     type: str
     choices: [restored, removed]
     required: true
+  skip:
+    description: Files that keep their new content.
+    type: list
+    elements: str
+    default: []
   restart:
     description:
       - Units that run with the files, in the order of their start. All are restarted if files were put back,
@@ -45,13 +50,16 @@ def main() -> None:
         argument_spec={
             "path": {"type": "str", "required": True},
             "state": {"type": "str", "choices": ["restored", "removed"], "required": True},
+            "skip": {"type": "list", "elements": "str", "default": []},
             "restart": {"type": "list", "elements": "str", "default": []},
         },
         supports_check_mode=True,
     )
     folder, restoring = module.params["path"], module.params["state"] == "restored"
     exists = Path(folder).is_dir()
-    plan = Plan(kept(folder) if restoring else [], [])
+    plan = Plan(
+        [entry for entry in kept(folder) if entry["path"] not in module.params["skip"]] if restoring else [], []
+    )
     if exists and not module.check_mode:
         plan.apply()
         if restoring:

@@ -1,5 +1,6 @@
 ---
 rollout_roles: []
+rollout_staged: []
 rollout_what: "{{ rollout_roles | map('replace', '_', '-') | join(' and ') }}"
 rollout_restart: "{{ rollout_roles | map('replace', '_', '-') }}"
 rollout_wait: 90

@@ -8,6 +8,11 @@ argument_specs:
         elements: str
         default: []
         description: Roles that make the change.
+      rollout_staged:
+        type: list
+        elements: str
+        default: []
+        description: Roles whose files are installed first, without a restart. They must also be in rollout_roles.
       rollout_what:
         type: str
         description: Description of the change, used in the failure message.

@@ -3,6 +3,16 @@
 # finish or roll back an interrupted change.
 - name: Change the node, and roll back on failure
   block:
+    - name: Install the files of services that restart later
+      ansible.builtin.include_role:
+        name: "{{ rollout__role }}"
+      loop: "{{ rollout_staged }}"
+      loop_control:
+        loop_var: rollout__role
+      vars:
+        cluster__on_change: defer
+        cluster__keep: "{{ rollout_keep }}"
+
     - name: Install the new files
       ansible.builtin.include_role:
         name: "{{ rollout__role }}"
@@ -48,6 +58,6 @@
         msg: "{{ rollout_what }} failed{{ rollout__outcome }}: {{ ansible_failed_result.msg | default('see the log', true) }}"
       vars:
         rollout__outcome: >-
-          {{ '; the etcd cluster has a new version, so the member keeps it' if rollout__etcd_upgraded | bool
-             else ', and the node was rolled back' ~ rollout__health if rollout__restored.paths | length > 0 else '' }}
+          {{ (', and the node was rolled back' ~ rollout__health if rollout__restored.paths | length > 0 else '')
+             ~ ('; etcd keeps its new version, which the whole etcd cluster now has' if rollout__etcd_upgraded | bool else '') }}
         rollout__health: "{{ ', but is not healthy yet' if rollout_restart | length > 0 and gate_answer is failed else '' }}"

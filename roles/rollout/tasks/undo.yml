@@ -21,8 +21,9 @@
 - name: Restore the previous files and restart their services
   cpkit_rollback:
     path: "{{ rollout_keep }}"
-    state: "{{ 'removed' if rollout__etcd_upgraded | bool else 'restored' }}"
-    restart: "{{ rollout__restart }}"
+    state: restored
+    skip: "{{ rollout__etcd_files if rollout__etcd_upgraded | bool else [] }}"
+    restart: "{{ rollout__restart | reject('==', 'etcd') if rollout__etcd_upgraded | bool else rollout__restart }}"
   register: rollout__restored
 
 - name: Restart kubeadm controllers to load the restored files

@@ -1,0 +1,114 @@
+"""Put the changes of a reconfiguration in order."""
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from cpkit.change.components import GROUPS, Group, Round
+from cpkit.change.refusals import (
+    Refusal,
+)
+from cpkit.change.rolling import BRING_BACK, Pass, pending_nodes
+from cpkit.operations.reconfigure.changes import Change
+from cpkit.snapshot.model import Snapshot
+
+STOPPED = Group(BRING_BACK.name, ("services",), "first, because no other node may be changed until they run")
+LEAVES = Group("Renew certificates", ("leaves",), "without a restart; verified with TLS handshakes, or rolled back")
+FILES = Group(
+    "Write files",
+    ("files", "binaries", "PKI"),
+    "on all hosts at once, because no service is restarted",
+    "steps/prepare.yml",
+)
+BALANCERS = Group(
+    "Reload balancer",
+    ("haproxy", "keepalived", "packages"),
+    "one at a time; open connections are kept",
+    "steps/load_balancers.yml",
+)
+COMPONENTS = tuple(Group(f"Reconfigure {group.name}", group.components, group.why, group.playbook) for group in GROUPS)
+REGISTER = Group(
+    "Register Nodes",
+    ("Node",),
+    "by restarting their kubelets; only Pods with unreachable addresses are restarted",
+    "steps/register.yml",
+)
+KUBELETS = Group(
+    "Reconfigure kubelet",
+    ("containerd", "kubelet", "kube-proxy", "flannel"),
+    "after the control plane, one node at a time; Pods keep running",
+    "steps/kubelets.yml",
+)
+FINISH = Group(
+    "Finish",
+    (),
+    "everything else that bootstrap does: API objects, policies, metrics, and enabling units at boot",
+    "site.yml",
+)
+TIMERS = Group(
+    "Remove timers",
+    ("timers",),
+    "the operator or a cron job must renew certificates and take backups from now on",
+    "steps/earlier_timers.yml",
+)
+ORDER = (STOPPED, LEAVES, FILES, BALANCERS, *COMPONENTS, REGISTER, KUBELETS, FINISH, TIMERS)
+
+
+@dataclass(frozen=True)
+class DriftPlan:
+    """The differences from the inventory, the order in which they are applied, and any refusals."""
+
+    cluster: str
+    changes: tuple[Change, ...]
+    rounds: tuple[Round, ...]
+    refusals: tuple[Refusal, ...] = ()
+    left: tuple[str, ...] = ()  # nodes that also differ, but that --only leaves for another run
+
+    @property
+    def drifted(self) -> bool:
+        return bool(self.changes or self.refusals or self.left)
+
+    def of(self, group: Group) -> tuple[str, ...]:
+        """List a group's nodes in order."""
+        return next((planned.nodes for planned in self.rounds if planned.name == group.name), ())
+
+
+def plan_changes(
+    snapshot: Snapshot, changes: Iterable[Change], refusals: Iterable[Refusal] = (), *, only: Collection[str] = ()
+) -> DriftPlan:
+    everything = tuple(changes)
+    selected = tuple(change for change in everything if not only or change.node in only)
+    rounds = tuple(
+        _make_round(group, selected, snapshot)
+        for group in ORDER
+        if any(group_of(change) is group for change in selected)
+    )
+    left = sorted({change.node for change in everything} - {change.node for change in selected})
+    return DriftPlan(snapshot.plan.cluster, selected, rounds, tuple(refusals), tuple(left))
+
+
+def group_of(change: Change) -> Group:
+    """Return the group that applies a change. Changes that need no restart are left for the end."""
+    group = next((group for group in ORDER if change.component in group.components), FINISH)
+    return FINISH if group in {*COMPONENTS, KUBELETS} and change.action not in {"restart", "start", "reload"} else group
+
+
+def _make_round(group: Group, changes: Iterable[Change], snapshot: Snapshot) -> Round:
+    own = [change for change in changes if group_of(change) is group]
+    nodes = tuple(sorted({change.node for change in own}))
+    if group in {LEAVES, BALANCERS, *COMPONENTS, KUBELETS}:
+        nodes = pending_nodes(group_pass(group, nodes, snapshot), snapshot)
+    actions = dict.fromkeys(f"{change.action} {change.component}" for change in own)
+    return Round(group.name, nodes, group.why, actions=tuple(actions))
+
+
+def group_pass(group: Group, nodes: tuple[str, ...], snapshot: Snapshot) -> Pass:
+    """Return the pass that applies a group. Only the roles know what a host should have, so they verify it."""
+    return Pass(
+        group.name,
+        group.playbook,
+        hosts=nodes,
+        include=tuple(snapshot.control_plane) if group is BALANCERS else (),
+        disruptive=group in COMPONENTS,
+        stops_etcd="etcd" in group.components,
+        stops_kubelet=group is KUBELETS,
+    )
