@@ -10,14 +10,14 @@ from cpkit.backup.retention import Retention, apply_retention, interrupted_uploa
 from cpkit.backup.store import Store
 from cpkit.errors import UsageError
 
-UPLOAD_TIMEOUT = timedelta(hours=24)  # a younger leftover may belong to a backup that is being taken
+UPLOAD_TIMEOUT = timedelta(hours=24)  # a newer partial upload may belong to a backup in progress
 
 
 @dataclass(frozen=True)
 class PrunePlan:
-    backups: list[tuple[Manifest, list[str]]]  # with the reasons to keep each
-    leftovers: tuple[str, ...]  # to delete
-    uploads: tuple[str, ...]  # that may still be under way
+    backups: list[tuple[Manifest, list[str]]]  # every backup with the reasons to keep it
+    leftovers: tuple[str, ...]  # files from interrupted uploads, which are deleted
+    uploads: tuple[str, ...]  # files from uploads that may still be in progress
     broken: tuple[str, ...]
 
     @property
@@ -26,33 +26,33 @@ class PrunePlan:
 
 
 def plan_prune(store: Store, cluster: str, retention: Retention, at: datetime, trust: Trust = Trust()) -> PrunePlan:  # noqa: B008 - frozen
-    """Apply the same rules to each cluster's backups; rules that keep nothing are refused.
+    """Apply the retention rules to each cluster's backups separately. Rules that keep nothing are refused.
 
-    Two clusters that were given the same name have different endpoints.
+    Clusters with the same name are told apart by their endpoints.
     """
     if retention.keeps_nothing:
         raise UsageError(
-            "no rule says what to keep, so nothing is deleted",
-            hint="Pass --keep-last N and the like, or set backup_keep_last in the inventory.",
+            "no retention rule is set, so nothing was deleted",
+            hint="Pass --keep-last N or another --keep option, or set backup_keep_last in the inventory.",
         )
-    found = read_catalog(store, cluster)
-    trusted = [backup for backup in found.backups if trust.accepts(backup)]
+    catalog = read_catalog(store, cluster)
+    trusted = [backup for backup in catalog.backups if trust.accepts(backup)]
     clusters: dict[tuple[str, str], list[Manifest]] = {}
-    for each in found.backups:
-        clusters.setdefault((each.cluster, _endpoint(each, trusted)), []).append(each)
+    for backup in catalog.backups:
+        clusters.setdefault((backup.cluster, _endpoint(backup, trusted)), []).append(backup)
     backups = [decision for same in clusters.values() for decision in apply_retention(same, retention, trust)]
-    old = interrupted_uploads(found.leftovers, at, UPLOAD_TIMEOUT)
-    return PrunePlan(backups, old, tuple(name for name in found.leftovers if name not in old), found.broken)
+    old = interrupted_uploads(catalog.leftovers, at, UPLOAD_TIMEOUT)
+    return PrunePlan(backups, old, tuple(name for name in catalog.leftovers if name not in old), catalog.broken)
 
 
 def _endpoint(backup: Manifest, others: Iterable[Manifest]) -> str:
-    """The endpoint of a backup's cluster; one of schema 1 names it only inside, so others with the same nodes tell."""
-    same = (each for each in others if each.cluster == backup.cluster and each.nodes.items() & backup.nodes.items())
-    return backup.endpoint or next((each.endpoint for each in same if each.endpoint), "")
+    """Return a backup's cluster endpoint. Schema 1 manifests lack it, so use other backups of the same nodes."""
+    same = (other for other in others if other.cluster == backup.cluster and other.nodes.items() & backup.nodes.items())
+    return backup.endpoint or next((other.endpoint for other in same if other.endpoint), "")
 
 
 def prune_backups(store: Store, plan: PrunePlan, say: Callable[[str], None]) -> None:
-    """Delete the oldest first, so that an interruption leaves the newer ones."""
+    """Delete backups oldest first, so that an interruption leaves the newer ones."""
     for backup in reversed(plan.deleted):
         delete_backup(store, backup)
         say(f"deleted {backup.name}")

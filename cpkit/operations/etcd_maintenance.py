@@ -33,7 +33,7 @@ from cpkit.waiting import scaled
 
 @dataclass(frozen=True)
 class EtcdChange:
-    """A change to a cluster's etcd under way."""
+    """An etcd maintenance run in progress."""
 
     members: MemberAccess
     run: Run
@@ -42,18 +42,18 @@ class EtcdChange:
 
 @contextmanager
 def etcd_change(cluster: Cluster, operation: str, listener: Listener, *, dry_run: bool = False) -> Iterator[EtcdChange]:
-    """Open a run for a change that is made by calls to etcd alone, under the lock of the nodes that answer."""
+    """Open a run that changes etcd through its API only, holding the cluster lock on the reachable nodes."""
     with _locked_run(cluster, operation, listener, dry_run=dry_run) as run:
         try:
             yield EtcdChange(members_over_ssh(cluster), run, step_reporter(run, listener))
-        except KeyboardInterrupt:  # as Interrupted, which releases the lock: etcd has no half-done change to resume
+        except KeyboardInterrupt:  # Interrupted releases the lock, which is safe because etcd calls are never half done
             hint = f"To continue, run the same command again.\n  Journal: {run.directory}"
             raise Interrupted("interrupted", hint=hint) from None
 
 
 @contextmanager
 def _locked_run(cluster: Cluster, operation: str, listener: Listener, *, dry_run: bool) -> Iterator[Run]:
-    if not cluster.layout.managed:  # nothing is written to its machines, so it is locked here alone
+    if not cluster.layout.managed:  # cpkit writes nothing to these hosts, so it takes only the local lock
         with open_run(cluster.name, operation) as run:
             yield run
         return
@@ -67,7 +67,7 @@ COMPACT_TIMEOUT = 600.0  # seconds for one member
 
 @dataclass(frozen=True)
 class RaisedAlarm:
-    """An alarm, and the node that raised it; the member's ID if that is no node of the inventory."""
+    """An active alarm. `node` is the member ID if the member is not in the inventory."""
 
     node: str
     kind: str
@@ -76,7 +76,7 @@ class RaisedAlarm:
 
 @dataclass(frozen=True)
 class Compaction:
-    """The revision the history begins at; 0 when it began there already. Members that did not answer follow later."""
+    """The result of a compaction. `revision` is 0 if none was needed. Unreachable members compact later."""
 
     revision: int
     members: tuple[str, ...]
@@ -91,7 +91,7 @@ def move_leader(members: MemberAccess, to: str) -> Handover:
 
 
 def compact_history(members: MemberAccess, *, revision: int | None = None, keep: int = 0) -> Compaction:
-    """Compact the history before a revision, and wait for every member that answers."""
+    """Compact the history before a revision, and wait for every reachable member to finish."""
     snapshot = members.look()
     require_quorum(snapshot)
     at = compaction(snapshot, revision=revision, keep=keep)
@@ -99,25 +99,25 @@ def compact_history(members: MemberAccess, *, revision: int | None = None, keep:
 
 
 def compact_at(members: MemberAccess, snapshot: Snapshot, revision: int) -> Compaction:
-    """Compact at a revision.
+    """Compact at a revision, and wait for every reachable member to finish.
 
-    The call waits for the member it is sent to alone. Sent to the others as well it is refused, for it is done
-    already, but not before that member has finished, too.
+    The call waits only for the member that receives it. The other members reject the same call as already compacted,
+    but not until they have finished too.
     """
     began = monotonic()
-    asked = tuple(name for name, status in snapshot.etcd.statuses.items() if not status.error)
-    for name in asked:
+    reachable = tuple(name for name, status in snapshot.etcd.statuses.items() if not status.error)
+    for name in reachable:
         with members.open(name) as client:
             try:
                 client.compact(revision, timeout=COMPACT_TIMEOUT)
             except EtcdRefused as error:
                 if "compacted" not in error.message:
                     raise
-    return Compaction(revision, asked, monotonic() - began)
+    return Compaction(revision, reachable, monotonic() - began)
 
 
 def read_alarms(members: MemberAccess, snapshot: Snapshot) -> tuple[RaisedAlarm, ...]:
-    """List the alarms; without quorum, those that members report of themselves."""
+    """List the cluster's alarms. Without quorum, list those that each member reports for itself."""
     ids = {status.id: name for name, status in snapshot.etcd.statuses.items() if status.id}
     for name in _serving_members(snapshot):
         try:
@@ -125,13 +125,13 @@ def read_alarms(members: MemberAccess, snapshot: Snapshot) -> tuple[RaisedAlarm,
                 listed = client.alarms()
         except EtcdError:
             continue
-        return tuple(RaisedAlarm(ids.get(each.member, each.member), each.kind, each.member) for each in listed)
-    told = ((name, status) for name, status in snapshot.etcd.statuses.items() if status.alarms)
-    return tuple(RaisedAlarm(name, kind, status.id) for name, status in told for kind in status.alarms)
+        return tuple(RaisedAlarm(ids.get(alarm.member, alarm.member), alarm.kind, alarm.member) for alarm in listed)
+    alarmed = ((name, status) for name, status in snapshot.etcd.statuses.items() if status.alarms)
+    return tuple(RaisedAlarm(name, kind, status.id) for name, status in alarmed for kind in status.alarms)
 
 
 def disarm_alarms(members: MemberAccess) -> tuple[RaisedAlarm, ...]:
-    """Disarm all alarms; refuse while the cause of one persists."""
+    """Disarm all alarms, but refuse if the cause of one remains."""
     snapshot = members.look()
     require_quorum(snapshot)
     raised = read_alarms(members, snapshot)
@@ -144,19 +144,19 @@ def disarm_alarms(members: MemberAccess) -> tuple[RaisedAlarm, ...]:
 
 
 def require_quorum(snapshot: Snapshot) -> None:
-    """Raise unless etcd can agree on anything now."""
+    """Raise an error unless etcd has quorum."""
     if membership(snapshot).has_quorum or _serving_members(snapshot):
         return
-    asked = any(not status.error for status in snapshot.etcd.statuses.values())
-    kind = Refused if asked else Unreachable
-    raise kind(membership(snapshot).words(), hint="etcd needs a majority to change anything. See: cpkit health")
+    reachable = any(not status.error for status in snapshot.etcd.statuses.values())
+    kind = Refused if reachable else Unreachable
+    raise kind(membership(snapshot).words(), hint="This operation needs etcd quorum. See: cpkit health")
 
 
 def _refuse_lasting_alarms(snapshot: Snapshot, raised: tuple[RaisedAlarm, ...]) -> None:
     kinds = {alarm.kind for alarm in raised}
     if "NOSPACE" in kinds and (names := members_at_quota(snapshot)):
         raise Refused(
-            "the database has almost reached its quota, so the alarm would soon be raised again",
+            "the database is still close to its quota, so the alarm would soon be raised again",
             node=names[0],
             hint="Free space and disarm the alarm with: cpkit etcd recover-space",
         )
@@ -174,23 +174,23 @@ def _serving_members(snapshot: Snapshot) -> tuple[str, ...]:
     return tuple(name for name, status in snapshot.etcd.statuses.items() if serves(status))
 
 
-BACK_TIMEOUT = 60.0  # seconds until a member must be back
-GATE_TIMEOUT = 20.0  # seconds to wait for a gate that is closed to open
-START, RATE = 30.0, 5 * MIB  # seconds a defragmentation may take: so many, and one for so many bytes
+BACK_TIMEOUT = 60.0  # seconds for a member to be healthy again
+GATE_TIMEOUT = 20.0  # seconds to wait until the next member can safely go down
+START, RATE = 30.0, 5 * MIB  # the defragmentation timeout is START seconds, plus one for every RATE bytes
 
 
 @dataclass(frozen=True)
 class DefragOptions:
-    """What the user asked for."""
+    """The options for a defragmentation."""
 
     force: bool = False
     only: frozenset[str] = frozenset()
-    nospace: bool = False  # while the alarm is raised, see obstacles()
+    nospace: bool = False  # the NOSPACE alarm is active; see obstacles()
 
 
 @dataclass(frozen=True)
 class Defragmented:
-    """A member's database file before and after."""
+    """A member's database size before and after defragmentation."""
 
     node: str
     before: int
@@ -200,7 +200,7 @@ class Defragmented:
 
 @dataclass(frozen=True)
 class DefragPlan:
-    """The members in order, and what prevents the defragmentation of each."""
+    """The members in order, and the findings that block the defragmentation of each."""
 
     candidates: tuple[Candidate, ...]
     obstacles: dict[str, tuple[Finding, ...]]
@@ -208,35 +208,36 @@ class DefragPlan:
     @property
     def wanted(self) -> tuple[str, ...]:
         """The members to defragment."""
-        return tuple(each.node for each in self.candidates if each.wanted)
+        return tuple(member.node for member in self.candidates if member.wanted)
 
     @property
     def findings(self) -> tuple[Finding, ...]:
-        """Everything that prevents it."""
-        return tuple(finding for found in self.obstacles.values() for finding in found)
+        """All findings that block the plan."""
+        return tuple(finding for findings in self.obstacles.values() for finding in findings)
 
     def words(self) -> str:
-        """The plan, one line a member."""
-        width = max((len(each.node) for each in self.candidates), default=0)
-        lines = [f"This defragments {join(self.wanted)}, one after the other:" if self.wanted else "Nothing to do:"]
-        for each in self.candidates:
-            mark = "+" if each.wanted else "="
-            lines.append(f"  {mark} {each.node:{width}}  {each.size / MIB:8.1f} MiB  {each.reason}")
-            lines += [f"      {finding.level} {finding.text}" for finding in self.obstacles.get(each.node, ())]
+        """Format the plan, with one line per member."""
+        width = max((len(member.node) for member in self.candidates), default=0)
+        lines = [f"This defragments {join(self.wanted)}, one at a time:" if self.wanted else "Nothing to do:"]
+        for member in self.candidates:
+            mark = "+" if member.wanted else "="
+            lines.append(f"  {mark} {member.node:{width}}  {member.size / MIB:8.1f} MiB  {member.reason}")
+            lines += [f"      {finding.level} {finding.text}" for finding in self.obstacles.get(member.node, ())]
         return "\n".join(lines)
 
 
 def plan_defragmentation(snapshot: Snapshot, options: DefragOptions) -> DefragPlan:
-    """Plan a defragmentation."""
-    found = candidates(snapshot, force=options.force, only=options.only)
-    against = {each.node: obstacles(snapshot, each.node, nospace=options.nospace) for each in found if each.wanted}
-    return DefragPlan(found, {name: findings for name, findings in against.items() if findings})
+    """Select the members to defragment, and check that each can safely go down."""
+    members = candidates(snapshot, force=options.force, only=options.only)
+    wanted = (member.node for member in members if member.wanted)
+    blocking = {node: obstacles(snapshot, node, nospace=options.nospace) for node in wanted}
+    return DefragPlan(members, {node: findings for node, findings in blocking.items() if findings})
 
 
 def defragment_members(
     members: MemberAccess, planned: DefragPlan, options: DefragOptions, listener: Listener
 ) -> tuple[Defragmented, ...]:
-    """Defragment one member after the other; stop at the first that may not go down or does not come back."""
+    """Defragment one member at a time. Stop at the first that cannot safely go down or does not recover."""
     todo, done = list(planned.wanted), []
     while todo:
         snapshot = _await_gate(members, todo, options, listener)
@@ -250,15 +251,15 @@ def defragment_members(
 
 
 def _await_gate(members: MemberAccess, todo: list[str], options: DefragOptions, listener: Listener) -> Snapshot:
-    """Wait until the next member may go down."""
+    """Wait until the next member can safely go down."""
 
     def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
         return obstacles(snapshot, leader_last(snapshot, todo)[0], nospace=options.nospace)
 
-    snapshot, found = wait_until_healthy(members.look, judge, deadline=GATE_TIMEOUT, show=listener.status)
+    snapshot, findings = wait_until_healthy(members.look, judge, deadline=GATE_TIMEOUT, show=listener.status)
     node = leader_last(snapshot, todo)[0]
     raise_blocking(
-        found, f"{node} cannot be defragmented now", "No other member was changed. Run the same command again."
+        findings, f"{node} cannot be defragmented now", "No other member was changed. Run the same command again."
     )
     return snapshot
 
@@ -277,47 +278,48 @@ def _defragment_one(
     began = monotonic()
     size = snapshot.etcd.statuses[node].db_size
     listener.status(f"{node}: {size / MIB:.1f} MiB")
-    # A lone API server is better slow than away; while the alarm is raised nobody can write anyway.
+    # A single API server is better slow than stopped, and during a NOSPACE alarm all writes fail anyway.
     drain = len(snapshot.plan.control_plane) > 1 and not options.nospace
     members.defragment(node, START + size / RATE, drain)
     with members.open(node) as client:
-        now = client.status().db_size
+        new_size = client.status().db_size
     seconds = monotonic() - began
-    listener.say(f"{node}: {size / MIB:.1f} MiB before, {now / MIB:.1f} MiB after, {seconds:.1f} s")
-    return Defragmented(node, size, now, seconds)
+    listener.say(f"{node}: {size / MIB:.1f} MiB before, {new_size / MIB:.1f} MiB after, {seconds:.1f} s")
+    return Defragmented(node, size, new_size, seconds)
 
 
 def _await_back(members: MemberAccess, node: str, options: DefragOptions, listener: Listener) -> None:
     def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
         return why_not_back(snapshot, node, nospace=options.nospace)
 
-    _, found = wait_until_healthy(members.look, judge, deadline=BACK_TIMEOUT, show=listener.status)
+    _, findings = wait_until_healthy(members.look, judge, deadline=BACK_TIMEOUT, show=listener.status)
     raise_blocking(
-        found,
-        f"{node} is not back after {scaled(BACK_TIMEOUT):.0f} s",
+        findings,
+        f"{node} did not become healthy within {scaled(BACK_TIMEOUT):.0f} s",
         "No other member was changed. See: cpkit health",
     )
 
 
 def refuse_obstacles(planned: DefragPlan) -> None:
-    """Raise when something prevents a plan."""
+    """Raise an error if any finding blocks the plan."""
     for node in planned.obstacles:
         raise_blocking(planned.obstacles[node], f"{node} cannot be defragmented now", "Nothing was changed.")
 
 
 PROOF_KEY = b"cpkit/proof-of-write"
-DISARM_TIMEOUT = 20.0  # seconds until no member reports the alarm any longer
-# etcd still deletes keys, but the API server first writes into a Pod, or into what has a finalizer.
+DISARM_TIMEOUT = 20.0  # seconds for all members to stop reporting the alarm
+# etcd still accepts deletes, but the API server must first update a Pod or an object with finalizers.
 RAISE_QUOTA = (
-    "Delete what you can do without, and run this again. Until then Pods cannot be deleted, nor what has finalizers;\n"
-    "  Events, ConfigMaps, Secrets and most others can: kubectl delete events --all --all-namespaces\n"
-    "  To raise etcd_quota_backend_bytes, too: cpkit reconfigure, once the alarm is gone."
+    "Delete objects that you do not need, then run the same command again. During the alarm, Pods and objects with\n"
+    "  finalizers cannot be deleted, but Events, ConfigMaps, Secrets and most others can:\n"
+    "    kubectl delete events --all --all-namespaces\n"
+    "  Once the alarm is cleared, you can raise etcd_quota_backend_bytes and run: cpkit reconfigure"
 )
 
 
 @dataclass(frozen=True)
 class SpaceRecovery:
-    """What was done to recover space."""
+    """The result of `recover_space`."""
 
     raised: tuple[RaisedAlarm, ...]
     compacted: int
@@ -328,11 +330,11 @@ class SpaceRecovery:
 def recover_space(
     members: MemberAccess, listener: Listener, step: Step, *, confirm: Confirm, dry_run: bool = False
 ) -> SpaceRecovery:
-    """Compact to the newest revision, defragment one member after the other, disarm the alarm, and test a write.
+    """Compact to the latest revision, defragment one member at a time, disarm the alarm, and test a write.
 
-    Without an alarm NOSPACE only the write is tested.
+    Without a NOSPACE alarm, only the write is tested.
     """
-    with step("Read the members"):
+    with step("Read the status of the etcd members"):
         snapshot = members.look()
         require_quorum(snapshot)
         raised = read_alarms(members, snapshot)
@@ -358,7 +360,7 @@ def recover_space(
         _await_disarm(members, listener)
     with step("Test a write"):
         written = _prove_write(members)
-        listener.say(f"wrote at revision {written}")
+        listener.say(f"test write succeeded at revision {written}")
     return SpaceRecovery(raised, at, done, written)
 
 
@@ -366,8 +368,8 @@ def _format_space_plan(snapshot: Snapshot, raised: tuple[RaisedAlarm, ...], plan
     listed = ", ".join(f"{alarm.kind} on {alarm.node}" for alarm in raised) or "none"
     newest = max((status.revision for status in snapshot.etcd.statuses.values()), default=0)
     return (
-        f"Alarms: {listed}\nThis compacts the history before revision {newest}: clients that watch older ones relist.\n"
-        f"{planned.words()}"
+        f"Alarms: {listed}\nThis compacts the history before revision {newest}. "
+        f"Clients that watch older revisions must relist.\n{planned.words()}"
     )
 
 
@@ -375,7 +377,7 @@ def _refuse_corrupt(raised: tuple[RaisedAlarm, ...]) -> None:
     corrupt = [alarm.node for alarm in raised if alarm.kind == "CORRUPT"]
     if corrupt:
         raise Refused(
-            f"{join(corrupt)} raised CORRUPT, which must be fixed first",
+            f"{join(corrupt)} raised a CORRUPT alarm, which must be fixed first",
             hint="A compaction would destroy the evidence. See: cpkit health",
         )
 
@@ -387,23 +389,23 @@ def _await_disarm(members: MemberAccess, listener: Listener) -> None:
         status = snapshot.etcd.statuses[names[0]]
         size, quota = status.db_size / MIB, (status.quota or snapshot.plan.quota) / MIB
         raise Refused(
-            f"the keys alone take {size:.1f} of the quota's {quota:.0f} MiB: the alarm would soon be raised again",
+            f"live data takes {size:.1f} MiB of the {quota:.0f} MiB quota, so the alarm would soon be raised again",
             node=names[0],
             hint=RAISE_QUOTA,
         )
     with members.open(leader(snapshot)) as client:
-        # More members may have raised it since: each does when its own file reaches the quota.
+        # List the alarms again: every member raises its own when its database reaches the quota.
         for alarm in client.alarms():
             if alarm.kind == "NOSPACE":
                 client.disarm(alarm)
 
-    def still(seen: Snapshot) -> tuple[Finding, ...]:
-        loud = [name for name, status in seen.etcd.statuses.items() if "NOSPACE" in status.alarms]
-        return tuple(Finding("etcd.alarms", name, "fail", "alarm NOSPACE") for name in loud)
+    def active_alarms(snapshot: Snapshot) -> tuple[Finding, ...]:
+        alarmed = [name for name, status in snapshot.etcd.statuses.items() if "NOSPACE" in status.alarms]
+        return tuple(Finding("etcd.alarms", name, "fail", "alarm NOSPACE") for name in alarmed)
 
-    _, loud = wait_until_healthy(members.look, still, deadline=DISARM_TIMEOUT, show=listener.status)
-    if loud:
-        raise CpkitError("the alarm was raised again", node=loud[0].node, hint=RAISE_QUOTA)
+    _, active = wait_until_healthy(members.look, active_alarms, deadline=DISARM_TIMEOUT, show=listener.status)
+    if active:
+        raise CpkitError("the NOSPACE alarm was raised again", node=active[0].node, hint=RAISE_QUOTA)
 
 
 def _prove_write(members: MemberAccess) -> int:

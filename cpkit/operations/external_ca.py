@@ -1,4 +1,4 @@
-"""Export certificate requests for an external CA, and install what it signed."""
+"""Export certificate signing requests (CSRs) for an external CA, and install the signed certificates."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -37,7 +37,7 @@ from cpkit.ssh import connect, fan_out, read_files
 OPERATION = "rotate-signed"
 TIMEOUT = 10.0
 README = "README.md"
-CERTIFICATES = ("cer", "pem", "crt")  # as CAs and their tools save them; if a request has several, the last one counts
+CERTIFICATES = ("cer", "pem", "crt")  # accepted file extensions; if a CSR has several, the last one listed wins
 LEFT_BY_DESKTOPS = {"Thumbs.db", "desktop.ini"}
 CA_FILES = {"cluster": CLUSTER_CA[0], "etcd": ETCD_CA[0], "front_proxy": FRONT_PROXY_CA[0]}
 Place = tuple[str, str]  # node, leaf
@@ -45,7 +45,7 @@ Place = tuple[str, str]  # node, leaf
 
 @dataclass(frozen=True)
 class PendingRequests:
-    """The requests on a node by leaf, and the CAs that it trusts by name, all as PEM."""
+    """A node's pending CSRs by leaf, and its trusted CAs by name, all in PEM format."""
 
     requests: Mapping[str, str]
     trusted: Mapping[str, str]
@@ -56,26 +56,27 @@ def certified_nodes(cluster: Cluster) -> tuple[Node, ...]:
 
 
 def read_requests(cluster: Cluster) -> dict[str, PendingRequests]:
-    """Read the requests that wait on the nodes. Their keys stay there."""
+    """Read the pending CSRs from the nodes. The private keys stay on the nodes."""
 
     def read(node: Node) -> PendingRequests:
         cas = {"cluster": CA_FILES["cluster"]} if node.role == "worker" else CA_FILES
         with connect(node) as connection:
-            found = connection.run(["find", REQUESTS, "-type", "f"], sudo=True, timeout=TIMEOUT).stdout.decode().split()
-            names = [name for name in LEAF_NAMES if {request_path(name, "csr"), request_path(name, "key")} <= {*found}]
+            listing = connection.run(["find", REQUESTS, "-type", "f"], sudo=True, timeout=TIMEOUT).stdout
+            present = set(listing.decode().split())
+            names = [name for name in LEAF_NAMES if {request_path(name, "csr"), request_path(name, "key")} <= present]
             paths = [*cas.values(), *(request_path(name, "csr") for name in names)]
             files = {path: data.decode() for path, data in read_files(connection, paths, timeout=TIMEOUT).items()}
         requests = {name: files[request_path(name, "csr")] for name in names}
         return PendingRequests(requests, {name: files[path] for name, path in cas.items()})
 
-    found = {}
-    for name, answer in fan_out(certified_nodes(cluster), read, deadline=2 * TIMEOUT).items():
-        if isinstance(answer, CpkitError):
-            answer.node = name
-            answer.hint += f"\n  If its machine is lost for good: cpkit node remove {name}"
-            raise answer
-        found[name] = answer
-    return found
+    pending = {}
+    for name, result in fan_out(certified_nodes(cluster), read, deadline=2 * TIMEOUT).items():
+        if isinstance(result, CpkitError):
+            result.node = name
+            result.hint += f"\n  If the host is permanently lost: cpkit node remove {name}"
+            raise result
+        pending[name] = result
+    return pending
 
 
 def expected_leaves(cluster: Cluster) -> dict[Place, Leaf]:
@@ -83,27 +84,26 @@ def expected_leaves(cluster: Cluster) -> dict[Place, Leaf]:
     return {(node, leaf.name): leaf for node, leaves in nodes.items() for leaf in leaves}
 
 
-# The folder.
-
-
 @dataclass(frozen=True)
-class RequestFolder:
+class CsrDirectory:
     path: Path
     certificates: Mapping[Place, str]
-    strange: tuple[str, ...]  # files that belong to no leaf
+    unknown_files: tuple[str, ...]  # files that belong to no leaf
 
 
 def file_name(place: Place, kind: str) -> str:
-    """The name of a request (`csr`) or a certificate (`crt`), as cp1/etcd-server.csr."""
+    """Return the file name of a CSR (`csr`) or certificate (`crt`), such as cp1/etcd-server.csr."""
     node, leaf = place
     return f"{node}/{leaf.replace('/', '-')}.{kind}"
 
 
-def read_folder(path: Path, nodes: tuple[str, ...]) -> RequestFolder:
+def read_csr_directory(path: Path, nodes: tuple[str, ...]) -> CsrDirectory:
     places = [(node, leaf) for node in nodes for leaf in LEAF_NAMES]
     known = {file_name(place, kind): place for place in places for kind in ("csr", *CERTIFICATES)}
     if path.exists() and not path.is_dir():
-        raise UsageError(f"{path} is not a directory", hint="--csr-dir names a directory, and creates it if needed.")
+        raise UsageError(
+            f"{path} is not a directory", hint="Pass a directory to --csr-dir; cpkit creates it if needed."
+        )
     try:
         files = {str(file.relative_to(path)): file for file in sorted(path.rglob("*")) if file.is_file()}
         certificates = {
@@ -115,28 +115,28 @@ def read_folder(path: Path, nodes: tuple[str, ...]) -> RequestFolder:
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error}") from error
     ours = {*known, README}
-    strange = tuple(
+    unknown_files = tuple(
         name
         for name, file in files.items()
         if name not in ours and file.name not in LEFT_BY_DESKTOPS and not file.name.startswith(".")
     )
-    return RequestFolder(path, certificates, strange)
+    return CsrDirectory(path, certificates, unknown_files)
 
 
 def _pem(content: bytes) -> str:
-    """A certificate as PEM; a CA on Windows saves `.cer` files as DER."""
+    """Return a certificate as PEM. Windows CAs save `.cer` files as DER."""
     if b"-----BEGIN" not in content:
         with suppress(ValueError):
             content = x509.load_der_x509_certificate(content).public_bytes(Encoding.PEM)
     return content.decode(errors="replace")
 
 
-def write_folder(path: Path, waiting: Mapping[str, PendingRequests], leaves: Mapping[Place, Leaf]) -> None:
-    """Write the requests, and instructions for whoever signs them; refuse a request that cpkit has not made."""
+def write_csr_directory(path: Path, waiting: Mapping[str, PendingRequests], leaves: Mapping[Place, Leaf]) -> None:
+    """Write the CSRs and instructions for signing them. Refuse any CSR that differs from what cpkit requested."""
     for (node, name), wanted in leaves.items():
-        if fault := request_problem(waiting[node].requests.get(name, ""), wanted):
-            text = f"its request for {name} {fault}"
-            hint = "Somebody has changed it there, so look into that machine. No request was written."
+        if problem := request_problem(waiting[node].requests.get(name, ""), wanted):
+            text = f"the CSR for {name} {problem}"
+            hint = "The CSR was modified on the node, so investigate that host. No CSRs were written."
             raise Refused(text, node=node, hint=hint)
     try:
         for node, leaf in leaves:
@@ -145,103 +145,102 @@ def write_folder(path: Path, waiting: Mapping[str, PendingRequests], leaves: Map
             file.write_text(waiting[node].requests[leaf])
         (path / README).write_text(visible("\n".join(_format_readme(waiting, leaves))))
     except OSError as error:
-        raise UsageError(f"the requests cannot be written: {error}") from error
+        raise UsageError(f"cannot write the CSRs: {error}") from error
 
 
 def _format_readme(waiting: Mapping[str, PendingRequests], leaves: Mapping[Place, Leaf]) -> Iterator[str]:
     yield """\
-# Requests for certificates of a Kubernetes cluster
+# Certificate signing requests for a Kubernetes cluster
 
-Each `.csr` requests one certificate for one node. Its key stays on that node.
+Each `.csr` file requests one certificate for one node. The private key stays on that node.
 
-1. Have each signed by the CA below, with the subject, names and usages that it requests, and no others.
-2. Save each certificate as PEM beside its request: `NAME.crt` for `NAME.csr`.
-3. Run the same `cpkit rotate-certs --csr-dir` again. It checks all certificates before it changes a node.
+1. Have each CSR signed by the CA listed below, with exactly the subject, SANs and key usages that it requests.
+2. Save each certificate in PEM format next to its CSR: `NAME.crt` for `NAME.csr`.
+3. Run the same `cpkit rotate-certs --csr-dir` command again. It checks all certificates before it changes any node.
 
-With openssl, `-copy_extensions copy` takes names and usages from the request:
+With OpenSSL, `-copy_extensions copy` copies the SANs and key usages from the CSR:
 
     openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key -days 365 -copy_extensions copy -out NAME.crt
 
-| request | CA | subject | names | used as |
+| CSR | CA | Subject | SANs | Usage |
 |---|---|---|---|---|"""
     for place, leaf in leaves.items():
         profile = leaf.profile
         subject = f"CN={profile.common_name}" + (f", O={profile.organization}" if profile.organization else "")
         names = " ".join(profile.sans) or "none"
         yield f"| `{file_name(place, 'csr')}` | {leaf.authority} | {subject} | {names} | {profile.roles} |"
-    yield "\n| CA | subject | SHA-256 of its certificate |\n|---|---|---|"
+    yield "\n| CA | Subject | SHA-256 fingerprint |\n|---|---|---|"
     trusted = next(iter(waiting.values())).trusted
     for name in sorted({leaf.authority for leaf in leaves.values()}):
-        for each in x509.load_pem_x509_certificates(trusted[name].encode()):
-            yield f"| {name} | {each.subject.rfc4514_string()} | `{each.fingerprint(hashes.SHA256()).hex(':')}` |"
+        for ca in x509.load_pem_x509_certificates(trusted[name].encode()):
+            yield f"| {name} | {ca.subject.rfc4514_string()} | `{ca.fingerprint(hashes.SHA256()).hex(':')}` |"
     yield ""
-
-
-# Certificates that come back.
 
 
 @dataclass(frozen=True)
 class SignedCertificates:
     certificates: Mapping[str, Mapping[str, str]]  # node -> leaf -> PEM
-    answered: Mapping[str, list[str]]  # node -> files of requests to remove afterwards
+    answered: Mapping[str, list[str]]  # node -> CSR and key files to remove afterward
 
 
 def check_certificates(
     leaves: Mapping[Place, Leaf],
     waiting: Mapping[str, PendingRequests],
-    folder: RequestFolder,
+    csr_dir: CsrDirectory,
     snapshot: Snapshot,
     only: frozenset[str] = frozenset(),
 ) -> SignedCertificates:
-    """Check a folder before any node is changed. UsageError lists everything that is wrong in it."""
-    pending = {(node, leaf) for node, each in waiting.items() for leaf in each.requests if not only or leaf in only}
-    problems = [f"{name}: unknown file" for name in folder.strange]
+    """Validate the signed certificates before any node changes; raise a UsageError that lists every problem."""
+    pending = {(node, leaf) for node, csrs in waiting.items() for leaf in csrs.requests if not only or leaf in only}
+    problems = [f"{name}: unknown file" for name in csr_dir.unknown_files]
     problems += [
-        f"{file_name(place, 'crt')}: is missing" for place in leaves if place in pending - {*folder.certificates}
+        f"{file_name(place, 'crt')}: is missing" for place in leaves if place in pending - {*csr_dir.certificates}
     ]
-    found: dict[str, dict[str, str]] = {}
-    for place, pem in folder.certificates.items():
+    certificates: dict[str, dict[str, str]] = {}
+    for place, pem in csr_dir.certificates.items():
         node, leaf = place
         if only and leaf not in only:
             continue
-        faults = []
+        file_problems = []
         if place in pending:
-            found.setdefault(node, {})[leaf] = pem
+            certificates.setdefault(node, {})[leaf] = pem
             trusted = waiting[node].trusted[leaves[place].authority]
-            faults = find_problems(SignedLeaf(pem, waiting[node].requests[leaf], leaves[place], trusted))
+            file_problems = find_problems(SignedLeaf(pem, waiting[node].requests[leaf], leaves[place], trusted))
         elif not _is_in_use(snapshot.nodes[node], leaf, pem):
-            faults = ["has no request, and is not in use"]
-        problems += [f"{file_name(place, 'crt')}: {fault}" for fault in faults]
+            file_problems = ["has no pending CSR, and is not in use"]
+        problems += [f"{file_name(place, 'crt')}: {problem}" for problem in file_problems]
     if problems:
         raise UsageError(
-            "\n  ".join([f"{folder.path} has problems:", *problems]),
-            hint="Nothing was changed. Fix the files and run the same command again, or name some with --only.\n"
-            "  Without any .crt in the folder, it writes the requests again.",
+            "\n  ".join([f"{csr_dir.path} has problems:", *problems]),
+            hint="Nothing was changed. Fix the files and run the same command again, or select some with --only.\n"
+            "  If the directory has no certificates, the command writes the CSRs again.",
         )
     answered = {}
-    for node, pems in found.items():
-        every = pems.keys() >= waiting[node].requests.keys()
-        answered[node] = [REQUESTS] if every else [request_path(leaf, kind) for leaf in pems for kind in ("key", "csr")]
-    return SignedCertificates(found, answered)
+    for node, pems in certificates.items():
+        complete = pems.keys() >= waiting[node].requests.keys()
+        answered[node] = (
+            [REQUESTS] if complete else [request_path(leaf, kind) for leaf in pems for kind in ("key", "csr")]
+        )
+    return SignedCertificates(certificates, answered)
 
 
 def _is_in_use(facts: NodeFacts, leaf: str, pem: str) -> bool:
-    mark = fingerprint(pem)
-    return bool(mark) and any(each.path == leaf_path(leaf) and each.fingerprint == mark for each in facts.certificates)
+    wanted = fingerprint(pem)
+    return bool(wanted) and any(
+        cert.path == leaf_path(leaf) and cert.fingerprint == wanted for cert in facts.certificates
+    )
 
 
 def install_pass(signed: SignedCertificates) -> Pass:
-    """Install certificates. A node is done when no copy of its previous ones is left either."""
+    """Return the pass that installs certificates. A node is done once the copies of its previous ones are gone too."""
 
     def done(snapshot: Snapshot, node: str) -> bool:
         facts = snapshot.nodes[node]
         copies = facts.host is not None and facts.host.kept
-        return not copies and all(_is_in_use(facts, *each) for each in signed.certificates.get(node, {}).items())
+        installed = all(_is_in_use(facts, leaf, pem) for leaf, pem in signed.certificates.get(node, {}).items())
+        return installed and not copies
 
     return Pass("Install certificates", ROTATE_PLAYBOOK, done, fixes=FIXED_BY_ROTATION)
-
-
-# The run.
 
 
 @dataclass
@@ -256,26 +255,26 @@ class ExternalCaResult:
 
 @dataclass(frozen=True)
 class ExternalCaRun:
-    """A run, and what it has read at its beginning."""
+    """An external CA run, with the state that it read at the start."""
 
     cluster: Cluster
     options: RotateCertsOptions
     confirm: Confirm
     plays: Plays
     snapshot: Snapshot
-    folder: RequestFolder
+    csr_dir: CsrDirectory
     waiting: Mapping[str, PendingRequests]
     done: ExternalCaResult
 
     def write_requests(self) -> None:
-        """Create keys and requests on the nodes, and write the requests into the folder."""
-        if self.folder.strange:
-            text = f"{self.folder.path} has other files, as {self.folder.strange[0]}"
-            raise UsageError(text, hint="Name an empty directory.")
+        """Create keys and CSRs on the nodes, and write the CSRs to the directory."""
+        if self.csr_dir.unknown_files:
+            text = f"{self.csr_dir.path} contains unrelated files, such as {self.csr_dir.unknown_files[0]}"
+            raise UsageError(text, hint="Use an empty directory.")
         due, only = due_leaves(self.cluster, self.snapshot, self.options.renewal).nodes, self.options.renewal.only
         for name in self.waiting.keys() - due.keys():
             facts = self.snapshot.nodes[name]
-            raise Unreachable(f"its certificates are unknown: {facts.error}", node=name, hint=facts.hint)
+            raise Unreachable(f"cannot read the node's certificates: {facts.error}", node=name, hint=facts.hint)
         wanted = {
             node: {*due[node], *(leaf for leaf in held.requests if not only or leaf in only)}
             for node, held in self.waiting.items()
@@ -286,23 +285,23 @@ class ExternalCaRun:
             return
         nodes = len({node for node, _ in leaves})
         self.confirm(
-            f"{self.cluster.name}: this requests {len(leaves)} certificates for {nodes} nodes, in {self.folder.path}\n"
-            "  The nodes create new keys; what is in use stays as it is."
+            f"{self.cluster.name}: this writes {len(leaves)} CSRs for {nodes} nodes to {self.csr_dir.path}\n"
+            "  The nodes create new keys. The certificates in use are not changed."
         )
         with self.plays.locked():
-            with self.plays.step("Create keys and requests on the nodes"):
+            with self.plays.step("Create keys and CSRs on the nodes"):
                 names = {node: sorted(names) for node, names in wanted.items()}
                 self.plays.play("certificate_requests.yml", certificates_requested=names)
-            with self.plays.step("Write the requests"):
-                write_folder(self.folder.path, read_requests(self.cluster), leaves)
+            with self.plays.step("Write the CSRs"):
+                write_csr_directory(self.csr_dir.path, read_requests(self.cluster), leaves)
         self.plays.run.report(asked=[list(place) for place in leaves])
 
     def install_certificates(self) -> None:
-        """Check all certificates, then install them on one node after the other."""
+        """Validate all certificates, then install them one node at a time."""
         leaves, only = expected_leaves(self.cluster), self.options.renewal.only
-        signed = check_certificates(leaves, self.waiting, self.folder, self.snapshot, only)
+        signed = check_certificates(leaves, self.waiting, self.csr_dir, self.snapshot, only)
         order = pending_nodes(install_pass(signed), self.snapshot)
-        places = [(node, leaf) for node, each in signed.certificates.items() for leaf in each]
+        places = [(node, leaf) for node, pems in signed.certificates.items() for leaf in pems]
         self.done.installed = tuple((place, "") for place in places)
         if self.options.dry_run or not (places or order):
             return
@@ -311,13 +310,16 @@ class ExternalCaRun:
         head = f"{self.cluster.name}: this installs signed certificates, without a restart:"
         self.confirm("\n".join([head, *(f"  {node}  {text}" for node, text in texts.items())]))
         self.plays.run.report(renewed=[])
-        with monitored(self.plays, monitor_api(self.cluster, nodes=True)) as seen:
+        with monitored(self.plays, monitor_api(self.cluster, nodes=True)) as monitor:
             self._install_on_nodes(signed)
             old, new = _serials(self.snapshot), _serials(collect(self.cluster))
             self.done.installed = tuple((place, new[place]) for place in places)
-            renewed = [{"node": p[0], "leaf": p[1], "old": old.get(p, ""), "new": new[p]} for p in places]
+            renewed = [
+                {"node": node, "leaf": leaf, "old": old.get((node, leaf), ""), "new": new[node, leaf]}
+                for node, leaf in places
+            ]
             self.plays.run.report(renewed=renewed)
-        self.done.availability = seen.availability
+        self.done.availability = monitor.availability
         if self.options.kubeconfig:
             write_kubeconfig(self.cluster, self.options.kubeconfig, merge=self.options.merge)
             self.done.kubeconfig = self.options.kubeconfig
@@ -325,41 +327,43 @@ class ExternalCaRun:
     def _install_on_nodes(self, signed: SignedCertificates) -> None:
         plays = self.plays
 
-        def turn(now: Turn) -> None:
-            certificates = {node: dict(signed.certificates.get(node, {})) for node in now.nodes}
-            plays.change_node(now, certificates_signed=certificates)
+        def install(turn: Turn) -> None:
+            certificates = {node: dict(signed.certificates.get(node, {})) for node in turn.nodes}
+            plays.change_node(turn, certificates_signed=certificates)
 
         with stop_after_node(plays.listener) as halt, plays.locked():
             workers = [node.name for node in self.cluster.workers if node.name in signed.certificates]
             passes = [install_pass(signed), on_workers(install_pass(signed), workers, self.snapshot.control_plane)]
-            run_passes(plays, passes, halt, change=turn, allow_degraded=self.options.allow_degraded)
-            with plays.step("Remove the requests from the nodes"):
+            run_passes(plays, passes, halt, change=install, allow_degraded=self.options.allow_degraded)
+            with plays.step("Remove the CSRs from the nodes"):
                 plays.play("certificate_requests.yml", certificates_answered=signed.answered)
 
 
 def rotate_with_external_ca(
     cluster: Cluster,
-    folder: Path,
+    csr_dir: Path,
     options: RotateCertsOptions,
     listener: Listener,
     *,
     confirm: Confirm,
 ) -> ExternalCaResult:
-    """Write requests into a folder, or install the certificates if there are any in it."""
+    """Write CSRs to a directory, or install the certificates if it contains any."""
     if options.kubeconfig:
         check_kubeconfig_path(options.kubeconfig, cluster.name, merge=options.merge)
     with open_change(cluster, OPERATION, listener) as plays:
         with plays.step("Read the state of the cluster"):
             snapshot = collect_from_all(cluster)
             for name, why in unread_nodes(snapshot).items():
-                raise Unreachable(f"its certificates are unknown: {why}", node=name, hint=snapshot.nodes[name].hint)
-            held = read_folder(folder, tuple(node.name for node in certified_nodes(cluster)))
+                raise Unreachable(
+                    f"cannot read the node's certificates: {why}", node=name, hint=snapshot.nodes[name].hint
+                )
+            contents = read_csr_directory(csr_dir, tuple(node.name for node in certified_nodes(cluster)))
             waiting, done = read_requests(cluster), ExternalCaResult(plays.run.directory)
-        signed = ExternalCaRun(cluster, options, confirm, plays, snapshot, held, waiting, done)
-        if held.certificates:
-            signed.install_certificates()
+        run = ExternalCaRun(cluster, options, confirm, plays, snapshot, contents, waiting, done)
+        if contents.certificates:
+            run.install_certificates()
         else:
-            signed.write_requests()
+            run.write_requests()
         done.seconds = time.time() - plays.run.started
         return done
 
@@ -367,8 +371,8 @@ def rotate_with_external_ca(
 def _serials(snapshot: Snapshot) -> dict[Place, str]:
     names = {leaf_path(name): name for name in LEAF_NAMES}
     return {
-        (node, names[each.path]): each.serial
+        (node, names[certificate.path]): certificate.serial
         for node, facts in snapshot.nodes.items()
-        for each in facts.certificates
-        if each.path in names
+        for certificate in facts.certificates
+        if certificate.path in names
     }

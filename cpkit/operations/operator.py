@@ -36,14 +36,14 @@ KEY_TIMEOUT = 20.0
 
 @dataclass(frozen=True)
 class OperatorOptions:
-    """What the user asked for."""
+    """The options of `cpkit operator install`."""
 
     image: str
-    objects: bool = True  # or only the user on the nodes and the Secret, when something else applies the manifests
+    objects: bool = True  # if False, create only the SSH user and the Secret; another tool applies the manifests
 
 
 def manifests(image: str) -> str:
-    """Every object that the operator needs but its Secret, as YAML."""
+    """Return the YAML for every object that the operator needs, except its Secret."""
     package = files("cpkit.operator")
     texts = (package.joinpath(name).read_text() for name in ("manifests.yaml", "crds.yaml"))
     return "---\n".join(texts).replace("IMAGE", scalar(image))
@@ -52,24 +52,24 @@ def manifests(image: str) -> str:
 def install_operator(
     cluster: Cluster, options: OperatorOptions, listener: Listener, *, confirm: Confirm
 ) -> tuple[str, ...]:
-    """Install the operator, or bring it up to date; returns what was changed."""
+    """Install or update the operator, and return what changed."""
     ansible.program()
     version = str(cluster.spec.kubernetes)
-    running = [str(each) for each in sorted({*running_kubernetes(collect(cluster))})]
+    running = [str(release) for release in sorted({*running_kubernetes(collect(cluster))})]
     if running != [version]:
         raise Refused(
-            f"the inventory asks for Kubernetes {version}, and the cluster runs {join(running)}",
-            hint=f"Make them agree first, which is done by: cpkit upgrade rolling --to {running[-1]}",
+            f"the inventory specifies Kubernetes {version}, but the cluster runs {join(running)}",
+            hint=f"Bring the inventory and all nodes to one version first: cpkit upgrade rolling --to {running[-1]}",
         )
     confirm(_format_plan(cluster, options))
     with open_change(cluster, "operator", listener) as plays:
-        with plays.step("Let the operator log in on every node"):
+        with plays.step("Create the operator's SSH user on every node"):
             key = _key_in_use(cluster) or new_ssh_key()
             outcome = _change_user(plays, operator_user_key=public_ssh_key(key))
-        with plays.step("Install its objects"):
+        with plays.step("Apply the operator's objects"):
             changed = _install_objects(cluster, options, key)
         if options.objects:
-            with plays.step("Wait until it runs"):
+            with plays.step("Wait for the operator to start"):
                 _wait_for_start(cluster, options.image)
     return (*(["the operator's user on the nodes"] if outcome.changed else []), *changed)
 
@@ -78,10 +78,10 @@ def _format_plan(cluster: Cluster, options: OperatorOptions) -> str:
     return "\n".join(
         [
             f"Install the operator in {cluster.name}:",
-            f"  on {len(cluster.nodes)} machines, the user {USER} with a key of its own, who may become root",
-            f"  in the namespace {NAMESPACE}, a Secret with that key and the inventory",
+            f"  on {len(cluster.nodes)} hosts: the user {USER}, with its own SSH key and root access through sudo",
+            f"  in the namespace {NAMESPACE}: a Secret with that key and the inventory",
             *([f"  and two replicas of {options.image}"] if options.objects else []),
-            *(f"{name} is a place on this machine, so the operator does without it" for name in _local_places(cluster)),
+            *(f"{name} is a path on this machine, so the operator ignores it" for name in _local_paths(cluster)),
         ]
     )
 
@@ -93,13 +93,13 @@ def _change_user(plays: Plays, **variables: str) -> ansible.Outcome:
 
 
 def _key_in_use(cluster: Cluster) -> str:
-    """The key from an earlier installation; the operator may be using it."""
-    words = ("get", "secret", SECRET, IN_NAMESPACE, "--ignore-not-found", "--output=jsonpath={.data.id_ed25519}")
-    return base64.b64decode(kubectl(cluster, *words)).decode()
+    """Return the SSH key of an earlier installation, which the operator may be using, if there is one."""
+    args = ("get", "secret", SECRET, IN_NAMESPACE, "--ignore-not-found", "--output=jsonpath={.data.id_ed25519}")
+    return base64.b64decode(kubectl(cluster, *args)).decode()
 
 
 def _install_objects(cluster: Cluster, options: OperatorOptions, key: str) -> tuple[str, ...]:
-    """Apply the manifests and the Secret; returns what has changed."""
+    """Apply the manifests and the Secret, and return what changed."""
     texts = operator_inventory(cluster, _host_keys(cluster)) | {"id_ed25519": key}
     secret = {
         "apiVersion": "v1",
@@ -108,20 +108,20 @@ def _install_objects(cluster: Cluster, options: OperatorOptions, key: str) -> tu
         "data": {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()},
     }
     namespace, _, objects = manifests(options.image).partition("\n---\n")
-    wanted = (namespace, json.dumps(secret), *([objects] if options.objects else []))  # Pods need the Secret at once
+    wanted = (namespace, json.dumps(secret), *([objects] if options.objects else []))  # the Secret precedes the Pods
     return tuple(name for text in wanted for name in _apply(cluster, text))
 
 
 def _apply(cluster: Cluster, text: str) -> list[str]:
-    """Apply objects; returns those that are not as they were. kubectl calls some of them configured each time."""
+    """Apply objects and return those that changed. kubectl reports some unchanged objects as configured."""
 
-    def contents(said: str) -> dict[str, dict[str, Any]]:
-        found = json.loads(said or '{"items": []}')
+    def contents(output: str) -> dict[str, dict[str, Any]]:
+        document = json.loads(output or '{"items": []}')
         return {
-            f"{each['kind']} {each['metadata']['name']}": {
-                key: value for key, value in each.items() if key not in {"metadata", "status"}
+            f"{item['kind']} {item['metadata']['name']}": {
+                key: value for key, value in item.items() if key not in {"metadata", "status"}
             }
-            for each in found.get("items", [found])
+            for item in document.get("items", [document])
         }
 
     before = contents(kubectl(cluster, "get", "--filename=-", "--ignore-not-found", "--output=json", stdin=text))
@@ -130,15 +130,15 @@ def _apply(cluster: Cluster, text: str) -> list[str]:
 
 
 def operator_inventory(cluster: Cluster, host_keys: Mapping[str, str]) -> dict[str, str]:
-    """The same cluster for somebody inside it: by the nodes' own addresses, with the operator's user and key."""
+    """Return the inventory for use inside the cluster, with node addresses and the operator's SSH user and key."""
     spec = cluster.spec
     groups: dict[str, Any] = {role: {"hosts": {}} for role in get_args(Role)}
     for node in cluster.nodes:
         groups[node.role]["hosts"][node.name] = {"ansible_host": node.address, "ansible_port": node.ssh.port}
     values = spec.model_dump(mode="json", exclude_defaults=True) | {"cluster_kubernetes_version": str(spec.kubernetes)}
-    for name in _local_places(cluster):
+    for name in _local_paths(cluster):
         del values[name]
-    # Templates are filled in by now; what looks like one is a password, or other text.
+    # Templates are already resolved, so anything that looks like one is literal text, such as a password.
     texts = {name: literal(value) for name, value in values.items()}
     ssh = {
         "ansible_user": USER,
@@ -153,66 +153,66 @@ def operator_inventory(cluster: Cluster, host_keys: Mapping[str, str]) -> dict[s
     }
 
 
-def _local_places(cluster: Cluster) -> list[str]:
-    """The variables that name a file or directory of this machine, which the operator cannot reach."""
-    places = {"backup_store": cluster.spec.backup_store, "artifacts_source": cluster.spec.artifacts_source}
-    return [name for name, place in places.items() if place.startswith(("/", "~", "file:"))]
+def _local_paths(cluster: Cluster) -> list[str]:
+    """Return the variables that refer to a path on this machine, which the operator cannot reach."""
+    locations = {"backup_store": cluster.spec.backup_store, "artifacts_source": cluster.spec.artifacts_source}
+    return [name for name, location in locations.items() if location.startswith(("/", "~", "file:"))]
 
 
 def _host_name(node: Node) -> str:
-    """A machine as OpenSSH's known_hosts names it."""
+    """Return a host's name in known_hosts format."""
     return node.address if node.ssh.port == SSH_PORT else f"[{node.address}]:{node.ssh.port}"
 
 
 def _host_keys(cluster: Cluster) -> dict[str, str]:
-    """The lines of known_hosts for each machine, whose key this machine has just verified."""
+    """Return the known_hosts lines for each host, with keys that this machine has just verified."""
 
     def read(node: Node) -> str:
         with connect(node) as connection:
             return "\n".join(connection.known_as(_host_name(node)))
 
-    found = fan_out(cluster.nodes, read, deadline=KEY_TIMEOUT)
-    for answer in found.values():
-        if isinstance(answer, CpkitError):
-            raise answer
-    return {name: key for name, key in found.items() if isinstance(key, str)}
+    results = fan_out(cluster.nodes, read, deadline=KEY_TIMEOUT)
+    for result in results.values():
+        if isinstance(result, CpkitError):
+            raise result
+    return {name: key for name, key in results.items() if isinstance(key, str)}
 
 
 def _wait_for_start(cluster: Cluster, image: str) -> None:
     timeout = scaled(START_TIMEOUT)
     try:
-        words = ("rollout", "status", f"deployment/{DEPLOYMENT}", IN_NAMESPACE, f"--timeout={timeout:.0f}s")
-        kubectl(cluster, *words, timeout=timeout + 10)
+        args = ("rollout", "status", f"deployment/{DEPLOYMENT}", IN_NAMESPACE, f"--timeout={timeout:.0f}s")
+        kubectl(cluster, *args, timeout=timeout + 10)
     except CpkitError as error:
-        hint = f"Can the nodes pull {image}? See: kubectl -n {NAMESPACE} describe pods, kubectl -n {NAMESPACE} logs"
-        raise CpkitError(f"the operator does not start: {error.message.splitlines()[-1]}", hint=hint) from error
+        hint = f"Check that the nodes can pull {image}. See: kubectl -n {NAMESPACE} describe pods, and the Pods' logs"
+        raise CpkitError(f"the operator did not start: {error.message.splitlines()[-1]}", hint=hint) from error
 
 
 def uninstall_operator(cluster: Cluster, listener: Listener, *, confirm: Confirm) -> None:
-    """Remove the operator and its objects. Backups stay in their stores, whatever their policy."""
+    """Remove the operator and its objects. Stored backups are kept, whatever their deletionPolicy."""
     ansible.program()
     confirm(
         f"Remove the operator from {cluster.name}: its namespace {NAMESPACE}, its custom resources and schedules,\n"
-        f"and the user {USER} on {len(cluster.nodes)} machines. Backups stay in their stores."
+        f"and the user {USER} on {len(cluster.nodes)} hosts. Stored backups are kept."
     )
     with open_change(cluster, "operator", listener) as plays:
         require_unlocked(cluster)
         with plays.step("Stop the operator"):
             stop = ("delete", "deployment", DEPLOYMENT, IN_NAMESPACE, "--ignore-not-found", "--cascade=foreground")
             kubectl(cluster, *stop, timeout=START_TIMEOUT)
-        with plays.step("Delete its objects"):
+        with plays.step("Delete the operator's objects"):
             _delete_objects(cluster)
-        with plays.step("Remove its user from every node"):
+        with plays.step("Remove the operator's SSH user from every node"):
             _change_user(plays, operator_state="absent")
 
 
 def _delete_objects(cluster: Cluster) -> None:
-    """Delete what nobody looks after any more; its finalizers would hold it for ever."""
+    """Delete the custom resources, CRDs and namespace. Finalizers go first, as no operator is left to remove them."""
     for kind in KINDS:
         known = kubectl(cluster, "get", "crd", kind, "--ignore-not-found", "--output=name")
         listed = json.loads(kubectl(cluster, "get", kind, IN_NAMESPACE, "--output=json")) if known else {"items": []}
-        for each in listed["items"]:
-            each["metadata"].pop("finalizers", None)
+        for item in listed["items"]:
+            item["metadata"].pop("finalizers", None)
         if listed["items"]:
             kubectl(cluster, "replace", "--filename=-", stdin=json.dumps(listed))
     kubectl(cluster, "delete", "crd", *KINDS, "--ignore-not-found", timeout=START_TIMEOUT)

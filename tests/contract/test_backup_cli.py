@@ -82,7 +82,7 @@ def test_list_shows_the_newest_first_and_names_incomplete_uploads(tmp_path: Path
 def test_prune_needs_a_rule_and_a_confirmation(tmp_path: Path) -> None:
     store = tmp_path / "store"
     backups = [add_backup(store, days=days, proven=days >= 5) for days in (0, 1, 5, 9)]
-    with pytest.raises(UsageError, match="no rule"):
+    with pytest.raises(UsageError, match="no retention rule"):
         run("prune", "--store", str(store), "--yes")
     assert "delete" in run("prune", "--store", str(store), "--keep-last", "1", "--dry-run").stdout
     with pytest.raises(UsageError, match="confirm"):

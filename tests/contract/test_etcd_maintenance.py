@@ -312,7 +312,7 @@ def test_a_database_at_its_quota_accepts_writes_after_recovery(cluster: EtcdClus
         assert time.monotonic() < deadline
     with cluster.open("cp1") as client, pytest.raises(EtcdRefused, match="database space exceeded"):
         client.prove_write(b"cpkit/test")
-    with pytest.raises(Refused, match="almost reached its quota"):
+    with pytest.raises(Refused, match="still close to its quota"):
         etcd_maintenance.disarm_alarms(cluster.access)
     cluster.calls.clear()
     view = RecordedView()
@@ -338,7 +338,7 @@ def test_the_alarm_stays_if_the_keys_themselves_fill_the_quota(cluster: EtcdClus
     with pytest.raises(Exception, match="database space exceeded"):
         fill(cluster)
     view = RecordedView()
-    with pytest.raises(Refused, match="of the quota's 24 MiB: the alarm would soon be raised again"):
+    with pytest.raises(Refused, match="of the 24 MiB quota, so the alarm would soon be raised again"):
         recover_space(cluster.access, view, view.step, confirm=confirm)
     with cluster.open("cp1") as client:
         assert client.alarms()
@@ -353,7 +353,7 @@ def test_a_corruption_alarm_stops_the_recovery(cluster: EtcdCluster) -> None:
         request = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=int(own, 16), alarm=rpc.CORRUPT)
         client.etcd3.maintenancestub.Alarm(request, 5)
     view = RecordedView()
-    with pytest.raises(Refused, match="cp1 raised CORRUPT"):
+    with pytest.raises(Refused, match="cp1 raised a CORRUPT alarm"):
         recover_space(cluster.access, view, view.step, confirm=confirm)
     assert cluster.calls == []
     assert Alarm(own, "CORRUPT").kind in {

@@ -19,8 +19,8 @@ from cpkit.operations.external_ca import (
     Place,
     check_certificates,
     install_pass,
-    read_folder,
-    write_folder,
+    read_csr_directory,
+    write_csr_directory,
 )
 from cpkit.operations.rotate_certs import require_ca_keys
 from cpkit.pki.authorities import CLUSTER_CA, Authorities, new_authorities
@@ -231,7 +231,7 @@ def test_all_faults_in_a_directory_are_reported_at_once_and_valid_certificates_a
         "cp3": PendingRequests({}, trusted),
     }
     leaves: dict[Place, Leaf] = {(node, name): leaf for node in waiting for name, leaf in LEAVES.items()}
-    write_folder(tmp_path, waiting, {("cp1", name): LEAVES[name] for name in requested})
+    write_csr_directory(tmp_path, waiting, {("cp1", name): LEAVES[name] for name in requested})
     assert (tmp_path / "cp1/etcd-peer.csr").read_text() == requests["etcd/peer"]
     assert "| `cp1/etcd-peer.csr` | etcd |" in (tmp_path / "README.md").read_text()
 
@@ -244,13 +244,13 @@ def test_all_faults_in_a_directory_are_reported_at_once_and_valid_certificates_a
     write("cp2/scheduler.crt", sign(authorities, pending, "scheduler"))
     write("cp9/apiserver.crt", "whatever")
     with pytest.raises(UsageError) as refused:
-        check_certificates(leaves, waiting, read_folder(tmp_path, tuple(waiting)), snapshot_using({}))
+        check_certificates(leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot_using({}))
     for line in (
         "cp9/apiserver.crt: unknown file",
         "cp1/scheduler.crt: is missing",
         "cp1/apiserver.crt: has a different public key than its CSR",
         "cp1/apiserver.crt: has the common name system:kube-scheduler instead of kube-apiserver",
-        "cp2/scheduler.crt: has no request, and is not in use",
+        "cp2/scheduler.crt: has no pending CSR, and is not in use",
     ):
         assert line in refused.value.message
     assert "etcd-peer" not in refused.value.message
@@ -262,28 +262,28 @@ def test_all_faults_in_a_directory_are_reported_at_once_and_valid_certificates_a
     write("cp1/scheduler.crt", sign(authorities, pending, "scheduler"))
     certificate = x509.load_pem_x509_certificate((tmp_path / "cp1/scheduler.crt").read_bytes())
     (tmp_path / "cp1/scheduler.crt").rename(tmp_path / "cp1/scheduler.pem")
-    in_pem = read_folder(tmp_path, ("cp1",)).certificates["cp1", "scheduler"]
+    in_pem = read_csr_directory(tmp_path, ("cp1",)).certificates["cp1", "scheduler"]
     (tmp_path / "cp1/scheduler.pem").unlink()
     (tmp_path / "cp1/scheduler.cer").write_bytes(certificate.public_bytes(Encoding.DER))
-    assert read_folder(tmp_path, ("cp1",)).certificates["cp1", "scheduler"] == in_pem
+    assert read_csr_directory(tmp_path, ("cp1",)).certificates["cp1", "scheduler"] == in_pem
     write("cp1/scheduler.crt", in_pem)
     pems = {name: (tmp_path / f"cp1/{name.replace('/', '-')}.crt").read_text() for name in requested}
     snapshot = snapshot_using({("cp2", "scheduler"): (tmp_path / "cp2/scheduler.crt").read_text()})
-    found = check_certificates(leaves, waiting, read_folder(tmp_path, tuple(waiting)), snapshot)
+    found = check_certificates(leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot)
     assert found.certificates == {"cp1": pems}, "what is in use already is left alone"
     assert pending_nodes(install_pass(found), snapshot) == ("cp1",)
     assert pending_nodes(install_pass(found), snapshot_using({("cp1", name): pem for name, pem in pems.items()})) == ()
     some = check_certificates(
-        leaves, waiting, read_folder(tmp_path, tuple(waiting)), snapshot, frozenset({"scheduler"})
+        leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot, frozenset({"scheduler"})
     )
     assert some.answered == {"cp1": [request_path("scheduler", "key"), request_path("scheduler", "csr")]}
 
 
 def test_a_path_that_is_no_directory_is_refused(tmp_path: Path) -> None:
-    assert read_folder(tmp_path / "new", ("cp1",)).certificates == {}
+    assert read_csr_directory(tmp_path / "new", ("cp1",)).certificates == {}
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="is not a directory"):
-        read_folder(tmp_path / "file", ("cp1",))
+        read_csr_directory(tmp_path / "file", ("cp1",))
 
 
 def test_nothing_is_signed_without_the_key_of_the_ca() -> None:
@@ -351,6 +351,8 @@ def test_a_request_that_a_node_has_changed_is_not_exported(
     pending: Files, tmp_path: Path, name: str, request_of: Callable[[], str], fault: str
 ) -> None:
     requests = {leaf: pending[request_path(leaf, "csr")] for leaf in LEAVES} | {name: request_of()}
-    with pytest.raises(Refused, match=f"^cp1: its request for {re.escape(name)} {fault}"):
-        write_folder(tmp_path, {"cp1": PendingRequests(requests, {})}, {("cp1", leaf): LEAVES[leaf] for leaf in LEAVES})
+    with pytest.raises(Refused, match=f"^cp1: the CSR for {re.escape(name)} {fault}"):
+        write_csr_directory(
+            tmp_path, {"cp1": PendingRequests(requests, {})}, {("cp1", leaf): LEAVES[leaf] for leaf in LEAVES}
+        )
     assert not list(tmp_path.iterdir())
