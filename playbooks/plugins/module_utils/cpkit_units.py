@@ -189,15 +189,16 @@ def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> Non
     opener = urllib.request.build_opener(*handlers)  # the machine may have a proxy for everything else
     deadline = time.monotonic() + timeout
     reason = "no answer yet"
-    while time.monotonic() < deadline:
+    while (began := time.monotonic()) < deadline:
         try:
-            with opener.open(url, timeout=2):
+            with opener.open(url, timeout=max(2, timeout / 10)):
                 return
         except urllib.error.HTTPError as error:
             reason = error.read().decode(errors="replace").strip()
         except OSError as error:
             reason = str(error)
-        time.sleep(0.1)
+        # On a slow host, abandoned or back-to-back requests would keep the service too busy to finish starting.
+        time.sleep(min(max(0.1, 2 * (time.monotonic() - began)), 10))
     raise UnitFailed(f"{unit} runs, but {url} was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
 
 
