@@ -1,4 +1,4 @@
-"""What every change has around it: a run with its report, the way out of Ctrl-C, and the API's monitor."""
+"""What surrounds every change: a run with its report, Ctrl-C handling, and the availability monitor."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -21,7 +21,7 @@ from cpkit.waiting import timeouts_scaled
 
 @contextmanager
 def open_change(cluster: Cluster, operation: str, listener: Listener, *, hint: str = RESUME) -> Iterator[Plays]:
-    """Open a run that changes a cluster; `hint` says how to go on after Ctrl-C. It gets a page if it wrote a report."""
+    """Open a run that changes a cluster, and write its HTML report at the end. `hint` is shown after Ctrl-C."""
     ansible.program()
     directory = None
     try:
@@ -35,17 +35,17 @@ def open_change(cluster: Cluster, operation: str, listener: Listener, *, hint: s
     finally:
         record = read_run(directory) if directory else None
         if record and record.report:
-            with suppress(CpkitError):  # the page can be drawn again: cpkit runs report
+            with suppress(CpkitError):  # `cpkit runs report` can write it later
                 write_report(record, record.directory / PAGE)
 
 
 @dataclass
 class Monitored:
-    """What was seen of the API, and of etcd's leaders."""
+    """API availability and etcd leader elections during a change."""
 
     monitor: Monitor | None
     seen: Availability | None = None
-    terms: int = 0  # leaders that were chosen
+    terms: int = 0  # etcd leader elections
 
     @property
     def availability(self) -> str:
@@ -54,9 +54,9 @@ class Monitored:
 
 @contextmanager
 def monitored(plays: Plays, monitor: Monitor | None, before: Snapshot | None = None) -> Iterator[Monitored]:
-    """Have a monitor probe the API while the block runs, and report what it saw however that ends.
+    """Probe the API while the block runs, and report its availability even if the block fails.
 
-    There is none where no API runs yet. With a snapshot from before, versions and etcd's leaders are reported as well.
+    `monitor` is None if there is no API yet. With a `before` snapshot, versions and elections are reported too.
     """
     result = Monitored(monitor)
     try:

@@ -53,7 +53,7 @@ def build_debian(engine: Engine, tag: str, packages: Iterable[str], *options: st
     cache_dir().mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="lab-image-", dir=cache_dir()) as scratch:
         tree = Path(scratch) / "root.tar"
-        command = _mmdebstrap(suite, tree, packages, options)
+        command = mmdebstrap_command(suite, tree, packages, options)
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             errors = [line for line in done.stderr.splitlines() if line.startswith("E: ")] or [done.stderr[-300:]]
@@ -62,7 +62,7 @@ def build_debian(engine: Engine, tag: str, packages: Iterable[str], *options: st
             engine.client.image.import_(tree, tag=tag, changes=['CMD ["/sbin/init"]'])
 
 
-def _mmdebstrap(suite: str, target: Path, packages: Iterable[str], options: Iterable[str]) -> list[str]:
+def mmdebstrap_command(suite: str, target: Path, packages: Iterable[str], options: Iterable[str]) -> list[str]:
     command = ["mmdebstrap", "--variant=minbase", f"--include={','.join(packages)}", *options]
     command += [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
     if proxy := _output("apt-config", "dump", "--format", "%v", "Acquire::http::Proxy").strip():

@@ -367,4 +367,4 @@ def test_custom_resources_whose_conversion_webhook_is_gone_are_named(
     assert read_broken_conversions(cluster, {("shop", "other")}) == ["carts.example.org"]
     assert not read_broken_conversions(cluster, {("shop", "converter")})
     (remark,) = advise(ApiFacts(conversions=["carts.example.org"]), Version(1, 37, 2))
-    assert "objects of carts.example.org may not be read" in remark
+    assert "objects of carts.example.org may be unreadable" in remark

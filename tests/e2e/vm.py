@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from cpkit.lab.image import _mmdebstrap
+from cpkit.lab.image import mmdebstrap_command
 from cpkit.lab.layout import free_number
 from cpkit.paths import cache_dir
 
@@ -73,7 +73,7 @@ def ensure_image():
     shutil.rmtree(image.parent, ignore_errors=True)
     image.mkdir(parents=True)
     root = image / "root"
-    run(*_mmdebstrap(SUITE, root, PACKAGES, ()))
+    run(*mmdebstrap_command(SUITE, root, PACKAGES, ()))
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", image / "key")
     for path, text in FILES.items():
         (root / path).write_text(text)

@@ -41,7 +41,7 @@ def test_the_version_of_etcd_is_left_to_kubeadm() -> None:
     snapshot = captured(NAME)
     assert upgrade_target(SPEC, snapshot, to="1.37.2").kubernetes == Version(1, 37, 2)
     for choice in ({"etcd": "3.7.3"}, {"rollback_safe": True}):
-        with pytest.raises(UsageError, match="kubeadm knows neither"):
+        with pytest.raises(UsageError, match="not supported for kubeadm clusters"):
             upgrade_target(SPEC, snapshot, to="1.37.2", **choice)
 
 

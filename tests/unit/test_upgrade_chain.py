@@ -47,6 +47,6 @@ def test_an_upgrade_to_an_unknown_minor_is_not_split_and_so_refused() -> None:
 
 
 def test_a_rollback_safe_upgrade_covers_one_minor_only() -> None:
-    with pytest.raises(UsageError, match="goes one minor") as refused:
+    with pytest.raises(UsageError, match="cannot skip minor versions") as refused:
         upgrade_chain(oldest(), upgrade_target(OLD, oldest(), to="1.37", rollback_safe=True))
     assert "--to 1.36 --rollback-safe" in refused.value.hint

@@ -57,7 +57,7 @@ def test_a_patch_upgrade_keeps_the_emulation() -> None:
 
 
 def test_rollback_safe_is_for_a_new_minor_only() -> None:
-    with pytest.raises(UsageError, match="for a new minor"):
+    with pytest.raises(UsageError, match="only to minor upgrades"):
         upgrade_target(SPEC, cluster_at(), to="1.36.4", rollback_safe=True)
     assert ("emulation", "cp2") in rules(plan_upgrade(cluster_at(cp2_kube_apiserver="1.37.2"), NEW))
 
@@ -144,7 +144,7 @@ def test_a_patch_is_rolled_back_to_the_version_before_the_upgrade() -> None:
     assert rollback_target(spec, snapshot) == target("1.36.4", verb="Roll back")
     assert plan_upgrade(snapshot, rollback_target(spec, snapshot, to="1.36.3")).refusals == ()
     for before in ("", "1.36.5", "1.37.2", "1.35.4"):  # as after a failed upgrade, or after a rollback
-        with pytest.raises(UsageError, match="no node was upgraded from"):
+        with pytest.raises(UsageError, match="no node records an upgrade from"):
             rollback_target(spec, cluster_at("1.36.5", before=f"{before}/"))
 
 

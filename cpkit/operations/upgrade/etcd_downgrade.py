@@ -1,4 +1,4 @@
-"""etcd's own downgrade, without which no member of an older minor joins."""
+"""etcd's downgrade procedure, without which a member with an older minor version cannot join."""
 
 from collections.abc import Callable
 
@@ -10,23 +10,25 @@ from cpkit.health.quorum import leader
 from cpkit.versions import Version
 from cpkit.waiting import scaled, wait_for
 
-DOWNGRADE_TIMEOUT = 60.0  # seconds until every member has followed; 5 on an idle machine
+DOWNGRADE_TIMEOUT = 60.0  # seconds for all members to convert their storage; takes 5 on idle hosts
 
 
 def enable_etcd_downgrade(members: MemberAccess, to: Version) -> None:
-    """Have every member store its data as an older minor understands it; Refused if etcd does not allow that."""
+    """Make every member convert its storage to an older minor version. Raises Refused if etcd rejects that."""
     snapshot = members.look()
     enabled = allowed_downgrade(snapshot)
     if enabled and enabled != to.series:
         hint = f"Finish that one first: cpkit upgrade rollback --etcd-version {enabled}.x"
-        raise Refused(f"a downgrade of etcd to {enabled} is enabled", hint=hint)
+        raise Refused(f"an etcd downgrade to {enabled} is already enabled", hint=hint)
     if not enabled:
         with members.open(leader(snapshot)) as client:
             try:
                 client.validate_downgrade(to.series)
                 client.enable_downgrade(to.series)
             except EtcdRefused as error:
-                hint = "No member was changed. All must be up, voters, and of one version. See: cpkit etcd members"
+                hint = (
+                    "No member was changed. All must be healthy voters with the same version. See: cpkit etcd members"
+                )
                 raise Refused(f"etcd cannot be downgraded to {to.series}: {error.message}", hint=hint) from error
     _await_members(members, lambda status: status.storage_version.startswith(f"{to.series}."))
 
@@ -38,7 +40,7 @@ def cancel_etcd_downgrade(members: MemberAccess) -> None:
 
 
 def await_etcd_downgrade(members: MemberAccess) -> None:
-    """Wait until the downgrade is over on every member; etcd ends it itself when all run the older minor."""
+    """Wait until the downgrade has ended on every member. etcd ends it once all run the older version."""
     _await_members(members, lambda status: not status.downgrade)
 
 
@@ -46,5 +48,5 @@ def _await_members(members: MemberAccess, reached: Callable[[MemberStatus], bool
     for name in members.look().plan.control_plane:
         with members.open(name) as client:
             if not reached(wait_for(client.status, reached, timeout=DOWNGRADE_TIMEOUT, pause=0.2)):
-                text = f"etcd's downgrade did not finish within {scaled(DOWNGRADE_TIMEOUT):.0f} s"
+                text = f"the etcd downgrade did not finish within {scaled(DOWNGRADE_TIMEOUT):.0f} s"
                 raise CpkitError(text, node=name, hint="See: cpkit health. Then run the same command again.")

@@ -1,4 +1,4 @@
-"""What kubeadm's upgrade would lose or break on the nodes that it has yet to upgrade."""
+"""Find what `kubeadm upgrade` would overwrite or break on the nodes that are still to be upgraded."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -27,7 +27,7 @@ from cpkit.text import join
 PATCH = "  For single nodes, put a kubeadm patch there and set kubeadm_upgrade_args: [--patches=DIRECTORY]"
 KEEP = f"To keep them, add them to: kubectl edit configmap kubeadm-config --namespace kube-system\n{PATCH}"
 KEEP_KUBELET = KEEP.replace("kubeadm-config", "kubelet-config")
-DISCARD = "To lose them, pass --discard-changes."
+DISCARD = "To discard them, pass --discard-changes."
 MOVE_DATA = (
     "Set etcd.local.dataDir to the directory that etcd uses, if that is the same on every node:\n"
     "  kubectl edit configmap kubeadm-config --namespace kube-system\n"
@@ -68,7 +68,7 @@ def refuse_kubeadm_upgrade(
             text = "etcd's data is in {}, but after the upgrade etcd would start from {}".format(*drift.moved_data)
             yield Refusal("etcd.data_dir", text, MOVE_DATA, name)
     if not discard:
-        # Half-way through an upgrade, an old kubeadm may not understand the configuration that the new one uploaded.
+        # Halfway through an upgrade, an old kubeadm may not understand the configuration that the new one uploaded.
         known = {name: drift.difference for name, drift in drifts.items() if not (resumed and drift.difference.error)}
         yield from refuse_edits(known)
 
@@ -77,10 +77,8 @@ def refuse_edits(differences: Mapping[str, Difference]) -> Iterator[Refusal]:
     """Manual edits that kubeadm's upgrade would overwrite."""
     for name, difference in differences.items():
         if difference.error:
-            text = f"what kubeadm's upgrade would undo there is unknown: {difference.error}"
-            yield Refusal(
-                "undone", text, "Fix that, or pass --discard-changes to upgrade regardless.", name, unknown=True
-            )
+            text = f"cannot tell what kubeadm's upgrade would overwrite: {difference.error}"
+            yield Refusal("undone", text, "Fix that, or pass --discard-changes to upgrade anyway.", name, unknown=True)
     for undone in undone_in(differences):
         lines = "; ".join(undone.lines)
         text = f"kubeadm's upgrade would undo changes in {undone.manifest} on {join(undone.nodes)}: {lines}"
