@@ -12,8 +12,8 @@ from cpkit.etcd.client import MemberClient
 from cpkit.health.quorum import is_starting
 from cpkit.inventory.cluster import Cluster
 from cpkit.snapshot import etcd
-from cpkit.snapshot.collect import read_node_restore_facts
 from cpkit.snapshot.model import Snapshot, Unit
+from cpkit.snapshot.restore import read_node_restore_facts
 from cpkit.ssh import Connection, connect
 from cpkit.systemd import quote
 

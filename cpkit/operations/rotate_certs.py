@@ -29,10 +29,11 @@ from cpkit.pki.kubeadm import CONTROLLER_FILES
 from cpkit.pki.leaves import CONTROLLERS, EXPIRED, Renewal
 from cpkit.runs.history import unfinished_target
 from cpkit.runs.run import Confirm, Listener
-from cpkit.snapshot.collect import collect, read_restore_facts
+from cpkit.snapshot.collect import collect
 from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.leaves import DueLeaf, RenewalTarget, due_leaves, leaf_serials
 from cpkit.snapshot.model import Snapshot
+from cpkit.snapshot.restore import read_restore_facts
 
 OPERATION = "rotate-certs"
 RECOVER_PLAYBOOK = "renew_expired_certs.yml"

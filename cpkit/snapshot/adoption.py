@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberRow
@@ -12,10 +12,11 @@ from cpkit.inventory.validators import is_member_url
 from cpkit.layout.kubeadm import KUBEADM
 from cpkit.layout.kubespray import KUBESPRAY
 from cpkit.layout.model import Layout
-from cpkit.snapshot.collect import run_program
+from cpkit.snapshot.agent.adoption import read_installation
 from cpkit.snapshot.drift import Difference, KubeadmConfig, Rewrite, compare, render_files
 from cpkit.snapshot.etcd import PKI, open_member
 from cpkit.snapshot.manifests import read_manifests
+from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import connect, fan_out, first_answer
 
 READ_TIMEOUT = 60.0  # seconds
@@ -139,7 +140,7 @@ class Machine:
 def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
     """Read one machine, and with `whole` what its API server says of the cluster."""
     with connect(node) as connection:
-        machine = run_program(connection, "kubeadm.py", Machine, timeout=READ_TIMEOUT, whole=whole)
+        machine = run_agent(connection, partial(read_installation, whole=whole), Machine, timeout=READ_TIMEOUT)
         if machine.config:
             manifests = read_manifests(connection, timeout=READ_TIMEOUT)
             rendering = render_files(connection, machine.config, Rewrite(), manifests.text("kube-apiserver"))
@@ -163,7 +164,7 @@ def read_kubeadm_config(nodes: Sequence[Node]) -> KubeadmConfig:
 
     def read(node: Node) -> KubeadmConfig:
         with connect(node) as connection:
-            machine = run_program(connection, "kubeadm.py", Machine, timeout=READ_TIMEOUT, whole=False)
+            machine = run_agent(connection, partial(read_installation, whole=False), Machine, timeout=READ_TIMEOUT)
         if not machine.config:
             reason = machine.api_error or "kube-apiserver is not running"
             raise CpkitError(f"cannot read kubeadm's ConfigMaps: {reason}", node=node.name)

@@ -1,144 +1,37 @@
 """Read all nodes at once, within a deadline."""
 
-import json
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import partial
 from http.client import HTTPException, HTTPSConnection
-from pathlib import Path
 from ssl import PROTOCOL_TLS_CLIENT, SSLContext
 from threading import Semaphore
 from time import monotonic
-from typing import Any, TypeVar, cast
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from pydantic import TypeAdapter, ValidationError
 
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import MemberStatus
 from cpkit.inventory.cluster import Cluster, Endpoint, ExternalMember, Node
-from cpkit.pki.authorities import CA_KEYS, CLUSTER_CA, ENCRYPTION
-from cpkit.pki.certificates import is_issued_by, profile_of, sans_of
+from cpkit.pki.authorities import CLUSTER_CA
+from cpkit.snapshot.agent.health import read_health
+from cpkit.snapshot.certificates import parse_certificates, parse_served_certificates
 from cpkit.snapshot.etcd import Answer, CommonRevision, ask_member, credentials, member_client, open_member
-from cpkit.snapshot.manifests import EtcdStorage, Manifests, read_manifests
+from cpkit.snapshot.manifests import Manifests, read_manifests
 from cpkit.snapshot.model import (
-    Certificate,
     DesiredState,
-    Disk,
     EtcdFacts,
     NodeFacts,
-    Pem,
     Probe,
     Report,
     Snapshot,
     clock_offset,
 )
+from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import Connection, connect, fan_out, read_files
 from cpkit.waiting import wait_for
-
-T = TypeVar("T")
-OLDEST_PYTHON = (3, 9)
-LARGEST_REPORT = 16 << 20  # bytes; with 5000 nodes it has 2 MiB
-MOST_CERTIFICATES = 500  # of one node, which has some 30; each is compared with each CA
-parser: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
-
-
-class PythonMissing(CpkitError):
-    """The node has no python3, or one that is too old."""
-
-
-def run_program(
-    connection: Connection, name: str, answer: type[T], *, timeout: float, private: str = "", **arguments: Any
-) -> T:
-    """Run one of the scripts in this directory as root on a node, and parse the JSON that it prints.
-
-    `private` becomes its second argument by way of stdin, so that neither ps nor sudo's log shows it.
-    """
-    text = Path(__file__).with_name(name).read_bytes()
-    if private:
-        text = f"import sys; sys.argv.append({private!a}); exec({text!r})".encode()
-    argv = ["python3", "-IS", "-", json.dumps(arguments)]
-    done = connection.run(argv, stdin=text, sudo=True, timeout=timeout, limit=LARGEST_REPORT)
-    node = connection.node.name
-    hint = "Does `sudo python3 -c 'import json'` work on it, and print nothing?"
-    if done.rc:
-        version = connection.run(["python3", "--version"], timeout=timeout).stdout.decode().removeprefix("Python ")
-        if tuple(int(part) for part in version.strip().split(".")[:2] if part) < OLDEST_PYTHON:
-            problem = f"Python {version.strip()} is older than 3.9" if version else "python3 is missing"
-            raise PythonMissing(problem, hint="Install it: `apt-get install python3`.", node=node)
-        raise CpkitError(f"facts cannot be read: {done.last_error}", hint=hint, node=node)
-    try:
-        return cast("T", parser(answer).validate_json(done.stdout))
-    except ValidationError as error:
-        raise CpkitError(f"unexpected output: {error.errors()[0]['msg']}", hint=hint, node=node) from error
-
-
-EMBEDDED = "#certificate-authority"  # ends the path of a CA that a kubeconfig embeds
-Authorities = Mapping[str, list[x509.Certificate]]
-
-
-def parse_certificates(pems: Iterable[Pem]) -> tuple[Certificate, ...]:
-    """Parse the certificates of a node; a bundle of CAs counts as several, an unreadable file as one with an error."""
-    loaded: dict[str, list[x509.Certificate]] = {}
-    broken: dict[str, str] = {}
-    files = {pem.path: pem for pem in pems}
-    for path, pem in files.items():
-        try:
-            loaded[path] = x509.load_pem_x509_certificates(pem.pem.encode())
-        except ValueError as error:
-            broken[path] = str(error) or "not a certificate"
-    if (count := sum(map(len, loaded.values()))) > MOST_CERTIFICATES:
-        most = max(loaded, key=lambda path: len(loaded[path]))
-        raise CpkitError(f"it has {count} certificates, most of them in {most}", hint="Look at that file.")
-    authorities = {path: found for path, found in loaded.items() if path.endswith("ca.crt")}
-    return tuple(
-        _describe(files[path], certificate, authorities)
-        for path, found in loaded.items()
-        for certificate in (found if path in authorities or path.endswith(EMBEDDED) else found[:1])
-    ) + tuple(Certificate(path, "", "", "", "", 0, 0, error=error) for path, error in broken.items())
-
-
-def _parse_served_certificates(pems: Mapping[str, str]) -> dict[str, Certificate]:
-    found = {}
-    for name, pem in pems.items():
-        with suppress(ValueError):
-            found[name] = _describe(Pem("", pem), x509.load_pem_x509_certificate(pem.encode()), {})
-    return found
-
-
-def _describe(pem: Pem, certificate: x509.Certificate, authorities: Authorities) -> Certificate:
-    signed_by, signer = _find_signer(pem.path, certificate, authorities)
-    return Certificate(
-        path=pem.path,
-        subject=certificate.subject.rfc4514_string(),
-        issuer=certificate.issuer.rfc4514_string(),
-        serial=f"{certificate.serial_number:x}",
-        fingerprint=certificate.fingerprint(hashes.SHA256()).hex(),
-        not_before=certificate.not_valid_before_utc.timestamp(),
-        not_after=certificate.not_valid_after_utc.timestamp(),
-        sans=sans_of(certificate),
-        authority=pem.path in authorities or pem.path.endswith(EMBEDDED),
-        key=pem.key,
-        signed_by=signed_by,
-        signer=signer,
-        profile=profile_of(certificate),
-    )
-
-
-def _find_signer(path: str, certificate: x509.Certificate, authorities: Authorities) -> tuple[str, str]:
-    """Return the file of the CA that signed a certificate, and that CA's fingerprint."""
-    # A CA is looked for in its own file first, for two files may hold the same one.
-    for candidate in sorted(authorities, key=lambda name: name != path):
-        for authority in authorities[candidate]:
-            if is_issued_by(certificate, authority):
-                return candidate, authority.fingerprint(hashes.SHA256()).hex()
-    return "", ""
-
 
 CALL_TIMEOUT = 4.0  # seconds for one call to etcd
 ENDPOINT_TIMEOUT = 4.0  # seconds for the API behind the balancer
@@ -269,23 +162,14 @@ def issuers_to_ask(cluster: Cluster) -> list[tuple[str, str, str]]:
     return [(each.url, each.discovery, each.authority) for each in cluster.spec.login_issuers]
 
 
-def _read_static_pods(connection: Connection, cluster: Cluster, timeout: float) -> Manifests:
-    """The manifests of a node whose control plane runs as static Pods; only they say where its files are."""
-    static = cluster.layout.static_pods and connection.node.role == "control_plane"
-    return read_manifests(connection, timeout=timeout) if static else Manifests()
-
-
 def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
     node = connection.node
     try:
-        manifests = _read_static_pods(connection, reading.cluster, reading.left)
+        static = reading.cluster.layout.static_pods and node.role == "control_plane"
+        manifests = read_manifests(connection, timeout=reading.left) if static else Manifests()
         sent = time.time()
-        report = run_program(
-            connection,
-            "agent.py",
-            Report,
-            timeout=reading.left,
-            section="health",
+        call = partial(
+            read_health,
             role=node.role,
             address=node.address,
             peers={peer.name: peer.address for peer in reading.cluster.control_plane if peer.name != node.name},
@@ -295,10 +179,11 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
             endpoint=(reading.cluster.endpoint.host, reading.cluster.endpoint.port),
             dns=[reading.cluster.dns_address, f"kubernetes.default.svc.{reading.cluster.spec.cluster_dns_domain}"],
             seconds=max(1.0, reading.left - ANSWER_TIME),
-            layout=reading.cluster.spec.cluster_layout,
+            reader=reading.cluster.layout.reader,
             member=not reading.cluster.external_members,
             issuers=issuers_to_ask(reading.cluster),
         )
+        report = run_agent(connection, call, Report, timeout=reading.left)
     except CpkitError as error:
         return NodeFacts(node.name, node.role, node.address, error=error.message, hint=error.hint)
     return NodeFacts(
@@ -307,7 +192,7 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
         address=node.address,
         host=replace(report.host, duplicate_manifests=manifests.duplicates),
         certificates=parse_certificates(report.certificates),
-        served=_parse_served_certificates(report.served),
+        served=parse_served_certificates(report.served),
         clock=clock_offset(report.clock, sent, time.time()),
     )
 
@@ -384,90 +269,3 @@ def _of_cluster(status: MemberStatus, cluster: str) -> MemberStatus:
         return status
     error = f"it serves etcd cluster {status.cluster} and not that of the others, {cluster}"
     return MemberStatus(error=error, cluster=status.cluster, other_cluster=True)
-
-
-RESTORE_READ_TIMEOUT = 30.0  # seconds for one node; it adds up the files of a large database
-DONE, ABORTING = "done", "aborting"
-# As in playbooks/plugins/modules/cpkit_restore.py.
-RESTORE_STAGES = ("begun", "prepared", "held", "quiet", "switched", "committed", "started", "serving", DONE)
-
-
-@dataclass(frozen=True)
-class RestoreMarker:
-    """How far a restore has come on a node."""
-
-    restore: str = ""
-    backup: str = ""
-    stage: str = ""
-    aside: str = ""  # where the old data is
-    revision: int = 0  # that the restored data has
-    rejected: bool = False  # the restored data failed its check and no API server has used it
-
-    @property
-    def under_way(self) -> bool:
-        """Whether it was begun and is not over."""
-        return self.stage != DONE
-
-    def reached(self, stage: str) -> bool:
-        """Whether it has come so far, or further."""
-        return self.stage in RESTORE_STAGES and RESTORE_STAGES.index(self.stage) >= RESTORE_STAGES.index(stage)
-
-
-@dataclass(frozen=True)
-class RestoreFacts:
-    """One control-plane node; `error` says why it could not be asked."""
-
-    error: str = ""
-    hint: str = ""
-    marker: RestoreMarker | None = None
-    cluster: str = ""  # the cluster it belongs to by its own account
-    digests: Mapping[str, str] = field(default_factory=dict)  # path -> SHA-256, empty for a file that is not there
-    storage: EtcdStorage = field(default_factory=EtcdStorage)
-    other_database: str = ""  # what the running etcd has open, if that is not in the data directory
-    duplicate_manifests: Mapping[str, str] = field(default_factory=dict)  # path -> component
-    member: bool = False  # whether etcd has data here
-    data_size: int = 0
-    data_disk: Disk = field(default_factory=Disk)
-    snapshot_disk: Disk = field(default_factory=Disk)
-    etcdutl: str = ""
-    kubernetes: str = ""
-
-    @property
-    def lacking(self) -> bool:
-        """Whether it has not all that a control-plane node needs beside data: binaries, units, authorities and keys."""
-        files = all(digest for path, digest in self.digests.items() if path not in CA_KEYS)
-        return not (self.error or (self.etcdutl and self.kubernetes and files))
-
-
-def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tuple[str, ...] = ()) -> RestoreFacts:
-    """Read where one node keeps etcd's data, its state, and the digests of these files."""
-    if not cluster.layout.managed:  # the encryption configuration may be at any path
-        paths = tuple(path for path in paths if path != ENCRYPTION)
-    manifests = _read_static_pods(connection, cluster, RESTORE_READ_TIMEOUT)
-    storage = replace(manifests.etcd, data_dir=manifests.etcd.data_dir or cluster.spec.etcd_data_dir)
-    facts = run_program(
-        connection,
-        "agent.py",
-        RestoreFacts,
-        timeout=RESTORE_READ_TIMEOUT,
-        section="restore",
-        data_dir=storage.data_dir,
-        paths=paths,
-        layout=cluster.spec.cluster_layout,
-        host_paths=manifests.host_paths,
-    )
-    return replace(facts, storage=storage, duplicate_manifests=manifests.duplicates)
-
-
-def read_restore_facts(cluster: Cluster, paths: tuple[str, ...]) -> dict[str, RestoreFacts]:
-    """Read what a restore needs to know of every control-plane node, with the digests of these files."""
-
-    def read(node: Node) -> RestoreFacts:
-        with connect(node) as connection:
-            return read_node_restore_facts(connection, cluster, paths)
-
-    found = fan_out(cluster.control_plane, read, deadline=RESTORE_READ_TIMEOUT + 5)
-    return {
-        name: each if isinstance(each, RestoreFacts) else RestoreFacts(error=each.message, hint=each.hint)
-        for name, each in found.items()
-    }

@@ -1,15 +1,16 @@
 """Find manual edits to the files that `kubeadm upgrade` rewrites: the manifests and the kubelet's config.yaml."""
 
-import json
 import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from cpkit.layout.network import host_port
-from cpkit.snapshot.collect import run_program
+from cpkit.snapshot.agent.kubeadm_render import render_upgrade
 from cpkit.snapshot.edits import Edit, find_edits, kubelet_settings, pod_settings
 from cpkit.snapshot.etcd import PKI
 from cpkit.snapshot.manifests import COMPONENTS, MANIFESTS, etcd_storage, parse_container, parse_document
+from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import Connection
 
 KUBELET_CONFIG, INSTANCE_CONFIG = "/var/lib/kubelet/config.yaml", "/var/lib/kubelet/instance-config.yaml"
@@ -79,16 +80,14 @@ def render_files(connection: Connection, config: KubeadmConfig, rewrite: Rewrite
     }
     documents = [init, cluster, *([parse_document(config.kubelet.text)] if rewrite.kubelet else [])]
     phases = {"etcd local": rewrite.etcd, "control-plane all": rewrite.control_plane, "kubelet-start": rewrite.kubelet}
-    return run_program(
-        connection,
-        "kubeadm_render.py",
-        Rendering,
-        timeout=TIMEOUT,
-        private=json.dumps(documents, default=str),
+    call = partial(
+        render_upgrade,
+        documents=documents,
         phases=[phase for phase, wanted in phases.items() if wanted],
         patches=rewrite.patches,
         paths=[*(f"{MANIFESTS}/{component}.yaml" for component in COMPONENTS), KUBELET_CONFIG, INSTANCE_CONFIG],
     )
+    return run_agent(connection, call, Rendering, timeout=TIMEOUT)
 
 
 def _advertised(api_server: str) -> str:

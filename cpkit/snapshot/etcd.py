@@ -12,7 +12,7 @@ from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStat
 from cpkit.inventory.cluster import ExternalMember, Node
 from cpkit.inventory.validators import parse_endpoint
 from cpkit.layout.paths import ETCD_SETTINGS
-from cpkit.snapshot.agent import etcd_files
+from cpkit.snapshot.agent.pki import etcd_files
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
 

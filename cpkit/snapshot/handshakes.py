@@ -24,14 +24,15 @@ from cpkit.pki.certificates import (
     load_pair,
     new_key,
 )
-from cpkit.snapshot.agent import probe, unverified_tls_context
+from cpkit.snapshot.agent.control_plane import FRONT_PROXY_HEADERS
+from cpkit.snapshot.agent.pki import tls_context
+from cpkit.snapshot.agent.web import probe
 from cpkit.snapshot.model import Probe
 from cpkit.ssh import Connection, connect, fan_out
 
 DEADLINE = 20.0  # seconds for all handshakes with a node
 LIFE = 3600.0  # seconds a token is good for
 GENERATIONS: tuple[Generation, ...] = ("old", "new")
-FRONT = {"X-Remote-User": "cpkit", "X-Remote-Group": "system:authenticated"}
 
 
 @dataclass(frozen=True)
@@ -70,7 +71,7 @@ class _Kind:
 # Who presents what to whom. The last ones verify what is served, trusting one generation of the CA alone.
 HANDSHAKES = (
     _Kind("clients → API server", "cluster", 6443, "/version"),
-    _Kind("front proxy → API server", "front_proxy", 6443, "/version", FRONT),
+    _Kind("front proxy → API server", "front_proxy", 6443, "/version", FRONT_PROXY_HEADERS),
     _Kind("API server → etcd", "etcd", 2379, "/health"),
     _Kind("etcd → etcd", "etcd", 2380, "/version", peer=True),
     _Kind("tokens → API server", "service_account", 6443, "/version"),
@@ -125,7 +126,7 @@ def _context(kind: _Kind, held: Authorities, new: Authorities) -> ssl.SSLContext
         context = ssl.create_default_context(cadata=authority.certificate_pem)
         shown = new if kind.authority == "etcd" else None
     else:
-        context = unverified_tls_context()
+        context = tls_context()
         shown = held if kind.authority != "service_account" else None
     if shown is not None:
         _show(context, getattr(shown, kind.authority), Profile(_holder(kind.authority)))

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from cpkit.errors import Refused
 from cpkit.pki.ca_rotation import FILES, WORDS, Name
-from cpkit.snapshot.collect import RestoreFacts, RestoreMarker
 from cpkit.snapshot.model import Snapshot
+from cpkit.snapshot.restore import RestoreFacts, RestoreMarker
 from cpkit.text import join
 
 Facts = Mapping[str, RestoreFacts]  # by node

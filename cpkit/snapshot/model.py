@@ -11,7 +11,7 @@ from cpkit.layout.catalog import find_layout, find_network
 from cpkit.layout.model import Layout
 from cpkit.layout.network import Network, host_port
 from cpkit.pki.certificates import Profile
-from cpkit.snapshot import agent
+from cpkit.snapshot.agent import services
 
 
 @dataclass(frozen=True)
@@ -227,7 +227,7 @@ class Host:
 
     def other_flags(self, wanted: Mapping[str, str]) -> list[str]:
         """Those of these flags that its API server has with another value."""
-        digests = agent.flags("\0".join(["", *(f"--{name}={value}" for name, value in wanted.items())]).encode())
+        digests = services.flags("\0".join(["", *(f"--{name}={value}" for name, value in wanted.items())]).encode())
         return [name for name, digest in digests.items() if self.flags.get(name, digest) != digest]
 
 

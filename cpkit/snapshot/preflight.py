@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_address, ip_interface
 from pathlib import PurePosixPath
 from time import time
@@ -10,7 +11,9 @@ from typing import Any
 
 from cpkit.errors import CpkitError, Unreachable
 from cpkit.inventory.cluster import Cluster, Node
-from cpkit.snapshot.collect import PythonMissing, issuers_to_ask, patience, run_program
+from cpkit.snapshot.agent.measure import measure
+from cpkit.snapshot.agent.preflight import read_preflight
+from cpkit.snapshot.collect import issuers_to_ask, patience
 from cpkit.snapshot.model import (
     API_SERVER,
     ETCD_CLIENTS,
@@ -24,6 +27,7 @@ from cpkit.snapshot.model import (
     clock_offset,
     needed_ports,
 )
+from cpkit.snapshot.remote import PythonMissing, run_agent
 from cpkit.ssh import (
     DIAL_TIMEOUT,
     AuthenticationFailed,
@@ -57,12 +61,8 @@ def read_machine(cluster: Cluster, node: Node) -> NodeState:
     """Read a node's facts and clock."""
     with connect(node) as connection:
         sent = time()
-        facts = run_program(
-            connection,
-            "agent.py",
-            MachineFacts,
-            timeout=patience(cluster),
-            section="preflight",
+        call = partial(
+            read_preflight,
             role=node.role,
             data_dir=cluster.spec.etcd_data_dir,
             ports=sorted(needed_ports(cluster, node)),
@@ -70,6 +70,7 @@ def read_machine(cluster: Cluster, node: Node) -> NodeState:
             own_runtime=cluster.spec.own_runtime,
             issuers=issuers_to_ask(cluster),
         )
+        facts = run_agent(connection, call, MachineFacts, timeout=patience(cluster))
         return NodeState(node, facts=facts, clock=clock_offset(facts.clock, sent, time()))
 
 
@@ -93,11 +94,11 @@ def _measure(cluster: Cluster, states: tuple[NodeState, ...]) -> tuple[NodeState
     # Each machine waits for the ports of those that begin later, which with many machines are seconds.
     wanted = measurements_for(cluster, states, seconds=max(DIAL_TIMEOUT, len(states) / 4))
 
-    def measure(node: Node) -> Measured:
+    def measure_on(node: Node) -> Measured:
         with connect(node) as connection:
-            return run_program(connection, "measure.py", Measured, timeout=patience(cluster), **wanted[node.name])
+            return run_agent(connection, partial(measure, **wanted[node.name]), Measured, timeout=patience(cluster))
 
-    found = fan_out([node for node in cluster.nodes if node.name in wanted], measure, deadline=patience(cluster))
+    found = fan_out([node for node in cluster.nodes if node.name in wanted], measure_on, deadline=patience(cluster))
 
     def add(state: NodeState) -> NodeState:
         measured = found.get(state.name)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cpkit.snapshot import agent
+from cpkit.snapshot.agent import preflight as agent_preflight
 from tests.contract.ansible_module import Result, run_module
 
 SECRET = "never-to-be-seen-42"
@@ -518,9 +518,9 @@ def test_pods_get_dns_servers_that_they_reach_and_preflight_knows_if_there_are_n
     for name, server in servers.items():
         (lock.root / name).write_text(f"search example.org\nnameserver {server}\n" if server else "# none\n")
     assert lock("alice@one", state="read").values["resolv_conf"] == f"{lock.root}/{chosen}"
-    monkeypatch.setattr(agent, "RESOLVERS", [f"{lock.root}/{name}" for name in RESOLVERS])
-    assert agent.loopback_dns() == loopback
-    assert agent.search_domains() == {"example.org"}
+    monkeypatch.setattr(agent_preflight, "RESOLVERS", [f"{lock.root}/{name}" for name in RESOLVERS])
+    assert agent_preflight.loopback_dns() == loopback
+    assert agent_preflight.search_domains() == {"example.org"}
 
 
 @pytest.mark.parametrize("text", ["", "{ rubbish", "[]"])

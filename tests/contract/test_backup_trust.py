@@ -15,7 +15,7 @@ from cpkit.cli.backup import backup_app
 from cpkit.cli.restore import restore_app
 from cpkit.errors import CpkitError, Exit, Refused
 from cpkit.pki.certificates import new_signing_key
-from cpkit.snapshot.collect import RestoreFacts, RestoreMarker
+from cpkit.snapshot.restore import RestoreFacts, RestoreMarker
 from tests.contract.cli import invoke
 from tests.unit.manifests import make_manifest
 

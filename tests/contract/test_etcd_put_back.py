@@ -5,7 +5,7 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 
-from cpkit.snapshot.agent import lacks_entries
+from cpkit.snapshot.agent.control_plane import lacks_entries
 from tests.contract.etcd_members import EtcdMember, etcd_binary, local_etcd, wait_for_quorum
 
 

@@ -14,7 +14,7 @@ from cpkit.availability import Follower
 from cpkit.errors import CpkitError, Unreachable
 from cpkit.inventory.cluster import Endpoint
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key
-from cpkit.snapshot.collect import MOST_CERTIFICATES, parse_certificates
+from cpkit.snapshot.certificates import MOST_CERTIFICATES, parse_certificates
 from cpkit.snapshot.model import Pem
 from cpkit.ssh import LARGEST_FILES, EndlessOutput, connect, read_files
 from tests.contract.sshd import Sshd

@@ -5,7 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from cpkit.snapshot import agent, manifests
+from cpkit.layout.paths import PKI
+from cpkit.snapshot import manifests
+from cpkit.snapshot.agent import restore
+from cpkit.snapshot.agent.pki import etcd_files
 from cpkit.snapshot.manifests import EtcdStorage, etcd_storage, read_manifests
 from cpkit.ssh import connect
 
@@ -62,12 +65,12 @@ def test_a_directory_that_cannot_be_resolved_is_not_guessed(case):
 
 
 def test_certificates_are_resolved_through_volumes():
-    flags = ("--etcd-certfile=/certs/client.pem", f"--client-ca-file={agent.PKI}/ca.crt")
-    server = pod(*flags, name="kube-apiserver", mounts=[("/certs", "/srv/certs"), (agent.PKI, "/srv/pki")])
+    flags = ("--etcd-certfile=/certs/client.pem", f"--client-ca-file={PKI}/ca.crt")
+    server = pod(*flags, name="kube-apiserver", mounts=[("/certs", "/srv/certs"), (PKI, "/srv/pki")])
     host_paths = manifests.Manifests({f"{manifests.MANIFESTS}/kube-apiserver.yaml": server}).host_paths
-    assert agent.etcd_files(server, host_paths) == {
-        f"{agent.PKI}/apiserver-etcd-client.crt": "/srv/certs/client.pem",
-        f"{agent.PKI}/ca.crt": "/srv/pki/ca.crt",
+    assert etcd_files(server, host_paths) == {
+        f"{PKI}/apiserver-etcd-client.crt": "/srv/certs/client.pem",
+        f"{PKI}/ca.crt": "/srv/pki/ca.crt",
     }
 
 
@@ -105,8 +108,8 @@ def test_duplicates_are_the_files_that_the_kubelet_would_run(server, tmp_path, m
 
 
 def test_a_running_etcd_with_a_database_elsewhere_is_noticed(member, tmp_path, monkeypatch):
-    monkeypatch.setattr(agent, "host_processes", lambda: {"etcd": member.process.pid})
-    database = Path(agent.other_database(tmp_path))
+    monkeypatch.setattr(restore, "control_plane_pids", lambda: {"etcd": member.process.pid})
+    database = Path(restore.other_database(tmp_path))
     assert database.is_file()
     (tmp_path / "link").symlink_to(database.parents[2])
-    assert agent.other_database(tmp_path / "link") == ""
+    assert restore.other_database(tmp_path / "link") == ""

@@ -23,7 +23,7 @@ from cpkit.cli.restore import restore_app
 from cpkit.inventory.load import load_inventory
 from cpkit.operations.drill import sandbox
 from cpkit.output.progress import TextView
-from cpkit.snapshot.collect import RestoreFacts
+from cpkit.snapshot.restore import RestoreFacts
 from cpkit.versions import version_table
 from tests.contract.artifact_server import Site, serve
 from tests.contract.cli import invoke

@@ -53,7 +53,7 @@ OTHER = """table ip a {
 
 def found_with(command: str, rules: str = "") -> list[dict[str, Any]]:
     """Load rules in a network of their own; return what the agent finds there."""
-    agent = "import json; from cpkit.snapshot import agent; print(json.dumps(agent.dropped_forwards()))"
+    agent = "import json; from cpkit.snapshot.agent import nftables; print(json.dumps(nftables.dropped_forwards()))"
     argv = ["unshare", "--net", "sh", "-c", f'{command} && "$0" -c "$1"', sys.executable, agent]
     done = subprocess.run(argv, input=rules, capture_output=True, text=True, check=True)
     found: list[dict[str, Any]] = json.loads(done.stdout)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cpkit.snapshot import agent
+from cpkit.snapshot.agent import pod_network
 from cpkit.waiting import wait_for
 from tests.contract.namespaces import Namespace
 from tests.contract.policy_node import Object, PolicyNode
@@ -55,7 +55,7 @@ def rules_with(node: PolicyNode, text: str) -> str:
 
 
 def status(node: PolicyNode) -> dict[str, Any]:
-    return agent.policy_status(str(node.root / "run/cpkit-policy/status/status.json")) or {}
+    return pod_network.policy_status(str(node.root / "run/cpkit-policy/status/status.json")) or {}
 
 
 def test_a_malformed_policy_is_reported_and_stops_nothing(node: PolicyNode) -> None:

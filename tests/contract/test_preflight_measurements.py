@@ -1,45 +1,32 @@
 """The programs that preflight runs on nodes."""
 
-import json
 import platform
 import socket
-import subprocess
-import sys
 import threading
 import time
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
-from pydantic import TypeAdapter
 
-from cpkit.snapshot import agent
-from cpkit.snapshot import measure as measuring
+from cpkit.snapshot.agent import measure as measuring
+from cpkit.snapshot.agent import preflight, system
 from cpkit.snapshot.model import Measured
+from cpkit.snapshot.remote import run_agent
+from cpkit.ssh import connect
 from tests.contract.processes import free_port
-
-
-def run_program(program: bytes, argument: dict[str, Any]) -> Measured:
-    """Run a program as on a node."""
-    done = subprocess.run(
-        [sys.executable, "-", json.dumps(argument)],
-        input=program,
-        capture_output=True,
-        check=True,
-        timeout=60,
-    )
-    return TypeAdapter(Measured).validate_json(done.stdout)
+from tests.contract.sshd import Sshd
 
 
 def test_addresses_in_the_kernels_socket_table_are_parsed() -> None:
-    assert agent.socket_address("0100007F") == "127.0.0.1"
-    assert agent.socket_address("00000000000000000000000001000000") == "::1"
+    assert preflight.socket_address("0100007F") == "127.0.0.1"
+    assert preflight.socket_address("00000000000000000000000001000000") == "::1"
 
 
 def test_an_unreadable_cluster_marker_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     for written, name in (("", ""), ("{", "(unreadable)"), ("[]", "(unreadable)"), ('{"name": "prod"}', "prod")):
-        monkeypatch.setattr(agent, "read_text", lambda _, written=written: written)
-        assert agent.cluster_marker()["name"] == name
+        monkeypatch.setattr(system, "read_text", lambda _, written=written: written)
+        assert system.cluster_marker()["name"] == name
 
 
 @pytest.mark.parametrize(
@@ -63,17 +50,17 @@ def test_modules_that_the_kernel_lacks_or_may_not_load_are_named(
     }
     files = {"/proc/sys/kernel/modules_disabled": sealed, "/proc/modules": loaded}
     files[f"{tmp_path}/modules.builtin"] = f"kernel/fs/{built_in}.ko\n"
-    monkeypatch.setattr(agent, "run", lambda *argv: needs[argv[-1]])
-    monkeypatch.setattr(agent, "read_text", lambda path: files[str(path)])
+    monkeypatch.setattr(preflight, "run", lambda *argv: needs[argv[-1]])
+    monkeypatch.setattr(preflight, "read_text", lambda path: files[str(path)])
     monkeypatch.setattr(platform, "release", lambda: str(tmp_path))
-    assert agent.unusable_modules() == {"missing_modules": ["vxlan"], "blocked_modules": blocked}
+    assert preflight.unusable_modules() == {"missing_modules": ["vxlan"], "blocked_modules": blocked}
     monkeypatch.setattr(platform, "release", lambda: "a container has no modules of its own")
-    assert agent.unusable_modules() == {}
+    assert preflight.unusable_modules() == {}
 
 
-def test_ports_are_opened_and_probed_without_waiting_for_the_deadline(tmp_path: Path) -> None:
+def test_ports_are_opened_and_probed_without_waiting_for_the_deadline(server: Sshd, tmp_path: Path) -> None:
     opened, in_use, closed = free_port(), free_port(), free_port()
-    with socket.create_server(("", in_use)):
+    with socket.create_server(("", in_use)), connect(server.node()) as connection:
         arguments = {
             "network": {
                 "listen": {str(opened): {"me": ["127.0.0.1"]}, str(in_use): {}},
@@ -86,7 +73,7 @@ def test_ports_are_opened_and_probed_without_waiting_for_the_deadline(tmp_path: 
             "fsync": {"path": str(tmp_path), "count": 20, "seconds": 15},
             "vip": {"interface": "", "address": "127.0.0.1", "port": opened},
         }
-        found = run_program(Path(str(measuring.__file__)).read_bytes(), arguments)
+        found = run_agent(connection, partial(measuring.measure, **arguments), Measured, timeout=60)
     assert [dial.error for dial in found.dials] == ["", "", "refused"]
     assert list(found.busy) == [in_use]
     assert found.fsync is not None
@@ -98,8 +85,8 @@ def test_ports_are_opened_and_probed_without_waiting_for_the_deadline(tmp_path: 
 
 
 def test_the_fsync_measurement_is_limited_in_time_and_reports_errors(tmp_path: Path) -> None:
-    assert measuring.fsync(str(tmp_path), 10**9, 0.05)["count"] < 10**6
-    assert measuring.fsync(str(tmp_path / "none"), 1, 1)["error"] == "No such file or directory"
+    assert measuring.measure_fsync(str(tmp_path), 10**9, 0.05)["count"] < 10**6
+    assert measuring.measure_fsync(str(tmp_path / "none"), 1, 1)["error"] == "No such file or directory"
 
 
 def test_a_refused_connection_counts_as_reached_while_a_service_starts() -> None:
@@ -113,7 +100,7 @@ def test_the_health_check_of_an_old_load_balancer_does_not_use_up_an_opened_port
     finished = threading.Event()
     finished.set()
     callers = {str(port): {"lb1": ["127.0.0.1"]}}
-    work = ({port: measuring.listen(port)}, callers, finished, time.monotonic() + 10)
+    work = ({port: socket.create_server(("127.0.0.1", port))}, callers, finished, time.monotonic() + 10)
     server = threading.Thread(target=measuring.serve, args=work)
     server.start()
     socket.create_connection(("127.0.0.1", port), timeout=5).close()

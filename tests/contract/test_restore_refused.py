@@ -19,8 +19,8 @@ from cpkit.cli.restore import restore_app
 from cpkit.errors import CpkitError, Exit
 from cpkit.etcd.client import MemberClient
 from cpkit.inventory.load import load_inventory
-from cpkit.snapshot.collect import RestoreFacts
 from cpkit.snapshot.model import Disk
+from cpkit.snapshot.restore import RestoreFacts
 from tests.contract.backups import take_backup
 from tests.unit.health_snapshots import captured
 

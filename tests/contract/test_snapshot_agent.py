@@ -7,10 +7,11 @@ import socket
 import sys
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import cast
 
 import pytest
@@ -22,10 +23,14 @@ from cryptography.x509.oid import NameOID
 
 from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Node, SshTarget
-from cpkit.snapshot import agent, collect, kubeadm, measure
-from cpkit.snapshot.collect import parse_certificates
+from cpkit.snapshot.agent import control_plane, pki, preflight, services, system, web
+from cpkit.snapshot.agent.health import read_health
+from cpkit.snapshot.agent.restore import read_restore
+from cpkit.snapshot.certificates import parse_certificates
 from cpkit.snapshot.etcd import CommonRevision
 from cpkit.snapshot.model import MachineFacts, Pem, Report, clock_offset
+from cpkit.snapshot.remote import PythonMissing, agent_sources, run_agent
+from cpkit.snapshot.restore import RestoreFacts
 from cpkit.ssh import Completed, Connection, connect
 from tests.contract.sshd import Sshd
 
@@ -55,12 +60,12 @@ LEAF = make_certificate("leaf", by=CA, sans=("a.example",))
 PKI = "/etc/kubernetes/pki"
 
 
-@pytest.mark.parametrize("module", [agent, kubeadm, measure])
-def test_a_program_for_nodes_is_python_3_9_and_needs_nothing_installed(module: ModuleType) -> None:
-    tree = ast.parse(Path(str(module.__file__)).read_text(), feature_version=(3, 9))
+@pytest.mark.parametrize("module", agent_sources())
+def test_the_agent_is_python_3_9_and_imports_only_the_standard_library_and_itself(module: str) -> None:
+    tree = ast.parse(agent_sources()[module], feature_version=(3, 9))
     imported = {node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
     imported |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
-    assert {name.split(".")[0] for name in imported} <= sys.stdlib_module_names
+    assert {name.split(".")[0] for name in imported - {*agent_sources()}} <= sys.stdlib_module_names
 
 
 @pytest.fixture(scope="module")
@@ -74,24 +79,32 @@ def test_health_facts_are_read_from_any_machine(node: Connection, role: str) -> 
     arguments = {"role": role, "peers": {"cp2": "127.0.0.1"}, "data_dir": "/", "address": "127.0.0.1", "seconds": 2}
     arguments["dns"] = ["127.0.0.1", "kubernetes.default.svc.cluster.local"]
     arguments["endpoint"] = ["127.0.0.1", 1]
-    report = collect.run_program(node, "agent.py", Report, timeout=30, section="health", **arguments)
+    report = run_agent(node, partial(read_health, **arguments), Report, timeout=30)
     assert report.host.uptime > 0
+    bugs = ("AttributeError", "KeyError", "ModuleNotFoundError", "NameError", "TypeError")
+    assert not [reason for reason in report.host.missing.values() if reason.startswith(bugs)]
+
+
+def test_arguments_reach_the_agent_unchanged_and_never_appear_in_argv(node: Connection) -> None:
+    secret = "s3cr3t '\" \\n \n \u00e9 \U0001f511 {x} $(id)"
+    assert run_agent(node, partial(system.first_match, pattern="(?s)(.*)", text=secret), str, timeout=30) == secret
+    argv = run_agent(node, partial(system.read_text, path="/proc/self/cmdline"), str, timeout=30)
+    assert "read_text" in argv
+    assert "cmdline" not in argv
 
 
 def test_facts_for_a_restore_are_read(node: Connection, tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     (tmp_path / "member/db").write_bytes(b"12345")
     paths = [str(tmp_path / "member/db"), "/absent"]
-    facts = collect.run_program(
-        node, "agent.py", collect.RestoreFacts, timeout=30, section="restore", data_dir=str(tmp_path), paths=paths
-    )
+    facts = run_agent(node, partial(read_restore, data_dir=str(tmp_path), paths=paths), RestoreFacts, timeout=30)
     assert (facts.member, facts.data_size, facts.marker) == (True, 5, None)
     assert facts.digests == {paths[0]: hashlib.sha256(b"12345").hexdigest(), "/absent": ""}
 
 
 def test_a_search_domain_with_a_wildcard_record_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "resolv.conf").write_text("nameserver 192.0.2.53\nsearch plain.test wild.test.\n")
-    monkeypatch.setattr(agent, "RESOLVERS", [f"{tmp_path}/resolv.conf"])
+    monkeypatch.setattr(preflight, "RESOLVERS", [f"{tmp_path}/resolv.conf"])
 
     def look_up(name: str, _port: None) -> list[tuple[object, ...]]:
         if name.endswith(".wild.test.") or name == "192.0.2.7":
@@ -99,7 +112,7 @@ def test_a_search_domain_with_a_wildcard_record_is_found(monkeypatch: pytest.Mon
         raise socket.gaierror("Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    facts = agent.preflight("worker", "/nowhere", [], "192.0.2.7")
+    facts = preflight.read_preflight("worker", "/nowhere", [], "192.0.2.7")
     assert (facts["wildcards"], facts["resolved"]) == (["wild.test"], ["192.0.2.7"])
 
 
@@ -107,7 +120,7 @@ def test_facts_for_preflight_are_read(node: Connection) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         arguments = {"role": "control_plane", "data_dir": "/nowhere/etcd", "ports": [port], "endpoint": "192.0.2.7"}
-        facts = collect.run_program(node, "agent.py", MachineFacts, timeout=30, section="preflight", **arguments)
+        facts = run_agent(node, partial(preflight.read_preflight, **arguments), MachineFacts, timeout=30)
     assert facts.hostname == socket.gethostname()
     assert facts.memory > 100 * 2**20
     assert facts.disks["etcd"].path == "/"
@@ -117,8 +130,8 @@ def test_facts_for_preflight_are_read(node: Connection) -> None:
 
 
 def test_an_agent_that_fails_names_the_reason(node: Connection) -> None:
-    with pytest.raises(CpkitError, match=r"facts cannot be read: TypeError: .* 'peers'"):
-        collect.run_program(node, "agent.py", Report, timeout=30, section="health", role="load_balancer")
+    with pytest.raises(CpkitError, match=r"cannot gather facts: TypeError: .* 'peers'"):
+        run_agent(node, partial(read_health, role="load_balancer"), Report, timeout=30)
 
 
 @pytest.mark.parametrize(
@@ -131,29 +144,29 @@ def test_a_python_that_cannot_run_the_agent_is_named(version: str, problem: str)
         def run(self, argv: list[str], **_: object) -> Completed:
             return Completed(0, version.encode(), b"") if "--version" in argv else Completed(1, b"", b"SyntaxError")
 
-    with pytest.raises(collect.PythonMissing, match=problem):
-        collect.run_program(cast("Connection", OldNode()), "agent.py", Report, timeout=1)
+    with pytest.raises(PythonMissing, match=problem):
+        run_agent(cast("Connection", OldNode()), partial(read_health), Report, timeout=1)
 
 
 @pytest.mark.parametrize(("address", "lost"), [("127.0.0.1", ""), ("192.0.2.7", "192.0.2.7")])
 def test_an_address_of_etcd_that_has_gone_from_the_machine_is_named(tmp_path: Path, address: str, lost: str) -> None:
     unit = tmp_path / "etcd.service"
-    assert agent.lost_address(str(unit)) == ""
+    assert control_plane.lost_address(str(unit)) == ""
     unit.write_text(f"ExecStart=etcd \\\n  --listen-peer-urls=https://{address}:2380\n")
-    assert agent.lost_address(str(unit)) == lost
+    assert control_plane.lost_address(str(unit)) == lost
 
 
 def test_only_conditions_that_keep_pods_away_count_as_pressure() -> None:
     true = ("Ready", "Drained", "MaintenancePlanned", "KernelDeadlock", "DiskPressure", "NetworkUnavailable")
     conditions = [{"type": name, "status": str(name in true)} for name in (*true, "MemoryPressure", "PIDPressure")]
     info = {"kubeletVersion": "v1.37.2", "containerRuntimeVersion": "containerd://2.1.4"}
-    node = agent.kube_node({"metadata": {}, "spec": {}, "status": {"conditions": conditions, "nodeInfo": info}})
+    node = control_plane.kube_node({"metadata": {}, "spec": {}, "status": {"conditions": conditions, "nodeInfo": info}})
     assert (node["ready"], node["pressure"]) == (True, ["DiskPressure", "NetworkUnavailable"])
 
 
 def test_digests_of_flags_ignore_their_order_and_each_nodes_own_values() -> None:
-    one = agent.flags(b"kube-apiserver\0--advertise-address=10.0.0.1\0--etcd-servers=a,b\0--profiling=false\0")
-    two = agent.flags(b"kube-apiserver\0--advertise-address=10.0.0.2\0--etcd-servers=b,a\0--profiling=false\0")
+    one = services.flags(b"kube-apiserver\0--advertise-address=10.0.0.1\0--etcd-servers=a,b\0--profiling=false\0")
+    two = services.flags(b"kube-apiserver\0--advertise-address=10.0.0.2\0--etcd-servers=b,a\0--profiling=false\0")
     assert one == two
     assert set(one) == {"etcd-servers", "profiling"}
     assert "false" not in one.values()
@@ -162,13 +175,13 @@ def test_digests_of_flags_ignore_their_order_and_each_nodes_own_values() -> None
 def test_a_missing_signing_key_is_reported_only_if_the_controllers_sign(tmp_path: Path) -> None:
     key = tmp_path / "ca.key"
     unit = f"ExecStart=/opt/x \\\n  --cluster-signing-key-file={key} \\\n  --controllers=*,tokencleaner{{off}} \\\n"
-    assert agent.missing_signing_key(unit.format(off="")) == str(key)
+    assert services.missing_signing_key(unit.format(off="")) == str(key)
     for off in (",-csrsigning", ",-certificatesigningrequest-signing-controller,bootstrapsigner"):
-        assert agent.missing_signing_key(unit.format(off=off)) == ""
-    assert agent.missing_signing_key(unit.format(off=",-csrcleaner")) == str(key)
+        assert services.missing_signing_key(unit.format(off=off)) == ""
+    assert services.missing_signing_key(unit.format(off=",-csrcleaner")) == str(key)
     key.touch()
-    assert agent.missing_signing_key(unit.format(off="")) == ""
-    assert agent.missing_signing_key("ExecStart=/opt/x --controllers=*") == ""
+    assert services.missing_signing_key(unit.format(off="")) == ""
+    assert services.missing_signing_key("ExecStart=/opt/x --controllers=*") == ""
 
 
 @pytest.mark.parametrize(
@@ -176,18 +189,18 @@ def test_a_missing_signing_key_is_reported_only_if_the_controllers_sign(tmp_path
     [("/opt/cpkit/etcd/3.6.16/etcd", "3.6.16"), ("/opt/cpkit/etcd/3.6.16", "3.6.16"), ("/usr/bin/etcd", "")],
 )
 def test_versions_are_read_from_paths(path: str, version: str) -> None:
-    assert agent.version_in(path) == version
+    assert services.version_in(path) == version
 
 
 def test_a_key_is_compared_with_its_certificate_in_memory() -> None:
-    assert agent.match_key(LEAF[0].encode(), pem_of(LEAF[1])) == "match"
-    assert agent.match_key(LEAF[0].encode(), pem_of(CA[1])) == "mismatch"
-    assert agent.match_key(LEAF[0].encode(), b"rubbish") == "unreadable"
+    assert pki.match_key(LEAF[0].encode(), pem_of(LEAF[1])) == "match"
+    assert pki.match_key(LEAF[0].encode(), pem_of(CA[1])) == "mismatch"
+    assert pki.match_key(LEAF[0].encode(), b"rubbish") == "unreadable"
 
 
 def test_a_fact_that_fails_or_is_late_is_missing_and_hides_no_other() -> None:
     never = threading.Event()
-    facts, missing = agent.in_parallel(
+    facts, missing = system.in_parallel(
         {
             ("good", ""): lambda: 1,
             ("parts", "a"): lambda: 2,
@@ -202,19 +215,34 @@ def test_a_fact_that_fails_or_is_late_is_missing_and_hides_no_other() -> None:
     assert missing["parts:b"] == "ZeroDivisionError: division by zero"
 
 
-def test_a_server_that_never_answers_ends_in_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent, "REQUEST_TIMEOUT", 0.1)
+def test_a_server_that_never_answers_ends_in_a_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         start = time.monotonic()
         with pytest.raises(TimeoutError):
-            agent.http_get(server.getsockname()[1], "/metrics")
+            web.http_get(server.getsockname()[1], "/metrics", timeout=0.1)
         assert time.monotonic() - start < 2
+
+
+def test_a_short_response_does_not_allocate_the_whole_size_limit() -> None:
+    def respond(server: socket.socket) -> None:
+        with server.accept()[0] as client:
+            client.recv(4096)
+            client.sendall(b"HTTP/1.0 200 OK\r\n\r\nok")
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=respond, args=(server,), daemon=True).start()
+        tracemalloc.start()
+        try:
+            assert web.http_get(server.getsockname()[1], "/") == (200, "ok", "")
+            assert tracemalloc.get_traced_memory()[1] < web.LARGEST_RESPONSE / 10
+        finally:
+            tracemalloc.stop()
 
 
 def test_a_closed_port_is_reported_in_words() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-    assert agent.dial("127.0.0.1", port) == "Connection refused"
+    assert control_plane.dial("127.0.0.1", port) == "Connection refused"
 
 
 def test_certificates_are_matched_with_the_ca_file_that_signed_them() -> None:

@@ -9,14 +9,14 @@ import pytest
 
 from cpkit.pki.certificates import PrivateKey, key_to_pem, new_key, public_to_pem
 from cpkit.pki.encryption_config import encryption_configuration
-from cpkit.snapshot import agent
-from cpkit.snapshot.agent import embedded
+from cpkit.snapshot.agent import pki
+from cpkit.snapshot.agent.pki import embedded
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(agent, "CONFIG", str(tmp_path))
-    monkeypatch.setattr(agent, "PKI", str(tmp_path))
+    monkeypatch.setattr(pki, "CONFIG", str(tmp_path))
+    monkeypatch.setattr(pki, "PKI", str(tmp_path))
     return tmp_path
 
 
@@ -33,7 +33,7 @@ def test_the_service_account_key_is_compared_with_its_public_half(
     (folder / "sa.pub").write_text(public_to_pem(key))
     if state != "absent":
         (folder / "sa.key").write_text(key_to_pem(key if state == "match" else other))
-    found = agent.keys()[f"{folder}/sa.key"]
+    found = pki.keys()[f"{folder}/sa.key"]
     assert found["state"] == state
     assert found["fingerprint"]
 
@@ -41,20 +41,20 @@ def test_the_service_account_key_is_compared_with_its_public_half(
 def test_encryption_keys_are_distinguished_without_being_revealed(folder: Path) -> None:
     secret = base64.b64encode(Random(0).randbytes(32)).decode()
     (folder / "encryption.yaml").write_text(encryption_configuration(secret))
-    found = agent.keys()
+    found = pki.keys()
     assert list(found) == [f"{folder}/encryption.yaml#key1"]
     assert secret[:8] not in json.dumps(found)
     (folder / "encryption.yaml").write_text(encryption_configuration(base64.b64encode(b"0" * 32).decode()))
-    assert agent.keys() != found
+    assert pki.keys() != found
 
 
 def test_of_two_encryption_keys_with_one_name_the_first_is_reported(folder: Path) -> None:
     text = encryption_configuration("b2xk")
     (folder / "encryption.yaml").write_text(text)
-    found = agent.keys()
+    found = pki.keys()
     other = "      - aescbc:\n          keys:\n            - name: key1\n              secret: b3RoZXI=\n"
     (folder / "encryption.yaml").write_text(text.replace("      - identity", f"{other}      - identity"))
-    assert agent.keys() == found
+    assert pki.keys() == found
 
 
 def test_embedded_credentials_of_a_kubeconfig_are_read_and_named_files_are_not(folder: Path) -> None:

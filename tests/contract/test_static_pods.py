@@ -4,12 +4,15 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from cpkit.snapshot import agent, collect
+from cpkit.snapshot.agent import services
+from cpkit.snapshot.agent.health import read_health
 from cpkit.snapshot.model import Report
+from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import connect
 from tests.contract.sshd import Sshd
 
@@ -33,10 +36,10 @@ spec:
 def test_a_version_is_that_of_the_image(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, image: str, version: str
 ) -> None:
-    monkeypatch.setattr(agent, "CONFIG", str(tmp_path))
+    monkeypatch.setattr(services, "CONFIG", str(tmp_path))
     (tmp_path / "manifests").mkdir()
     (tmp_path / f"manifests/{name}.yaml").write_text(MANIFEST.format(name=name, image=image))
-    pods = agent.StaticPods("127.0.0.1")
+    pods = services.StaticPods("control_plane", "127.0.0.1")
     assert pods.component(name, 1) == {"running": version, "selected": version}
     assert pods.component(name, 0)["running"] == ""
     assert (pods.pod(name, 0)["state"], pods.pod(name, 0)["loaded"]) == ("inactive", "loaded")
@@ -44,12 +47,12 @@ def test_a_version_is_that_of_the_image(
 
 
 def test_an_api_server_is_asked_on_its_own_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent, "CONFIG", str(tmp_path))
-    assert agent.StaticPods("192.0.2.1").api == ("192.0.2.1", 6443)
+    monkeypatch.setattr(services, "CONFIG", str(tmp_path))
+    assert services.StaticPods("control_plane", "192.0.2.1").api == ("192.0.2.1", 6443)
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests/kube-apiserver.yaml").write_text("    - --secure-port=7443\n")
-    found = agent.StaticPods("192.0.2.1")
-    assert (found.port(agent.API), found.port(agent.PEERS)) == (7443, 2380)
+    found = services.StaticPods("control_plane", "192.0.2.1")
+    assert (found.port(services.API), found.port(2380)) == (7443, 2380)
 
 
 @contextmanager
@@ -65,14 +68,14 @@ def process(*command: str) -> Iterator[int]:
 
 def test_a_component_is_found_by_its_name_with_the_time_of_its_start() -> None:
     with process("/usr/local/bin/kube-scheduler", "60") as pid:
-        assert agent.host_processes()["kube-scheduler"] == pid
-        assert 0 <= float(Path("/proc/uptime").read_text().split()[0]) - agent.started(pid) < 30
-    assert agent.host_processes().get("kube-scheduler") != pid
+        assert services.control_plane_pids()["kube-scheduler"] == pid
+        assert 0 <= float(Path("/proc/uptime").read_text().split()[0]) - services.started(pid) < 30
+    assert services.control_plane_pids().get("kube-scheduler") != pid
 
 
 def test_facts_are_read_from_any_machine(server: Sshd) -> None:
     arguments = {"role": "control_plane", "peers": {}, "data_dir": "/", "address": "127.0.0.1", "seconds": 2}
-    arguments |= {"dns": ["127.0.0.1", "kubernetes"], "endpoint": ["127.0.0.1", 1], "layout": "kubeadm"}
+    arguments |= {"dns": ["127.0.0.1", "kubernetes"], "endpoint": ["127.0.0.1", 1], "reader": "StaticPods"}
     with connect(server.node()) as connection:
-        report = collect.run_program(connection, "agent.py", Report, timeout=30, section="health", **arguments)
+        report = run_agent(connection, partial(read_health, **arguments), Report, timeout=30)
     assert {"etcd", "kube-apiserver", "kube-scheduler"} <= report.host.units.keys()

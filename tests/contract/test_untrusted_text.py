@@ -19,7 +19,7 @@ from cpkit.inventory.template import InitRequest, create_inventory, draft_invent
 from cpkit.operations.adopt import adopt as adoption
 from cpkit.operations.operator import operator_inventory
 from cpkit.snapshot.adoption import FoundNode
-from cpkit.snapshot.agent import etcd_files
+from cpkit.snapshot.agent.pki import etcd_files
 from cpkit.ssh import route
 from tests.unit import test_adoption
 from tests.unit.test_adoption import CLUSTER, CP1

@@ -14,7 +14,7 @@ from cpkit.operations.lab.kubeadm_files import PAUSE
 from cpkit.pki import kubeadm
 from cpkit.pki.authorities import CLUSTER_CA
 from cpkit.pki.leaves import NodeIdentity, Renewal
-from cpkit.snapshot.collect import RestoreMarker
+from cpkit.snapshot.restore import RestoreMarker
 from cpkit.ssh import connect
 from cpkit.versions import version_table
 from tests.e2e.background import in_background, kill_at

@@ -23,8 +23,8 @@ from cpkit.snapshot.adoption import (
     Undone,
     undone_by_upgrade,
 )
+from cpkit.snapshot.agent.adoption import with_values
 from cpkit.snapshot.drift import Difference
-from cpkit.snapshot.kubeadm import with_values
 
 CP1: Machine = TypeAdapter(Machine).validate_json(Path(__file__).with_name("kubeadm_node.json").read_bytes())
 assert CP1.cluster
@@ -307,6 +307,6 @@ def test_what_the_next_upgrade_would_undo_is_what_kubeadm_shows() -> None:
 
 
 def test_a_node_without_kubeadm_is_named() -> None:
-    silent = replace(CP1, difference=Difference(error="kubeadm is not installed there"))
+    silent = replace(CP1, difference=Difference(error="kubeadm is not installed"))
     (text,) = notes_on({"cp1": silent}, CLUSTER, InitRequest("prod", (), (), "x"), EXPIRES - 300 * DAY)
-    assert text == "what kubeadm's next upgrade would undo on cp1 is unknown: kubeadm is not installed there"
+    assert text == "what kubeadm's next upgrade would undo on cp1 is unknown: kubeadm is not installed"

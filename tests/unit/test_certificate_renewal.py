@@ -20,7 +20,7 @@ from cpkit.pki.authorities import Authorities, new_authorities
 from cpkit.pki.certificates import certificate_to_pem, issue, key_from_pem, key_to_pem, new_key, profile_of
 from cpkit.pki.leaves import ADMIN, LEAF_NAMES, MISFITS, HeldLeaf, Renewal, embedded_credentials, leaf_files, node_files
 from cpkit.runs.run import open_run
-from cpkit.snapshot.collect import parse_certificates
+from cpkit.snapshot.certificates import parse_certificates
 from cpkit.snapshot.leaves import DueLeaf, RenewalTarget, due_leaves, node_identity
 from cpkit.snapshot.model import DesiredState, EtcdFacts, Host, NodeFacts, Pem, Snapshot
 

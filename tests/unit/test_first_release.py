@@ -20,7 +20,7 @@ def installed_alone(raw: Raw) -> None:
         del raw["nodes"][name]
     for name in SERVERS:
         facts = host(raw, name)
-        facts.update(without_kubelet=True, kube_nodes={}, dns="this machine is not a Node yet", pod_range="")
+        facts.update(without_kubelet=True, kube_nodes={}, dns="this host has not joined the cluster yet", pod_range="")
         facts["earlier_timers"] = ["cpkit-renewal.timer"]
         for unit in ("containerd", "kubelet", "kube-proxy", "flannel"):
             facts["units"][unit].update(state="inactive", sub="dead", loaded="not-found")

@@ -18,7 +18,7 @@ from cpkit.inventory.spec import ClusterSpec
 from cpkit.layout.paths import RIVALS
 from cpkit.output.preflight import preflight_json, preflight_page
 from cpkit.output.terminal import Terminal
-from cpkit.snapshot.agent import served_cluster
+from cpkit.snapshot.agent.preflight import served_cluster
 from cpkit.snapshot.model import (
     AccessProblem,
     Clock,

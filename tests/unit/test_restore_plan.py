@@ -31,11 +31,11 @@ from cpkit.operations.restore.checks import (
 )
 from cpkit.operations.restore.restore import CheckedRestore, format_plan, wrong_counts
 from cpkit.pki.authorities import ENCRYPTION
-from cpkit.snapshot import agent
-from cpkit.snapshot.collect import RESTORE_STAGES, RestoreFacts, RestoreMarker
+from cpkit.snapshot.agent import services
 from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.manifests import EtcdStorage
 from cpkit.snapshot.model import Disk
+from cpkit.snapshot.restore import RESTORE_STAGES, RestoreFacts, RestoreMarker
 from tests.unit.cases import cases
 from tests.unit.health_snapshots import host, snapshot_with
 from tests.unit.manifests import make_manifest
@@ -424,7 +424,7 @@ def test_kubeadms_api_servers_are_compared_as_they_run(issuer: str, refused: boo
     pod = json.dumps({"spec": {"containers": [{"name": "kube-apiserver", "command": command}]}})
     taken = backup(without("units/kube-apiserver.service") | {MANIFEST: pod.encode()})
     adopted = replace(cluster(), spec=cluster().spec.model_copy(update={"cluster_layout": "kubeadm"}))
-    running = agent.flags(f"kube-apiserver\0{networks}\0--service-account-issuer={issuer}\0{old}".encode())
+    running = services.flags(f"kube-apiserver\0{networks}\0--service-account-issuer={issuer}\0{old}".encode())
     snapshot = snapshot_with(lambda raw: host(raw, "cp2").update(flags=running))
     snapshot = replace(snapshot, plan=replace(snapshot.plan, layout="kubeadm", control_plane={"cp2": ""}))
     found = [*find_objections(adopted, taken, facts_with(), None), *check_kubeadm_servers(taken, snapshot)]

@@ -13,10 +13,11 @@ from cpkit.health.gate import spare_balancers
 from cpkit.health.quorum import State, membership
 from cpkit.inventory.cluster import Cluster
 from cpkit.pki.ca_rotation import option_names
-from cpkit.snapshot.collect import collect_until, read_restore_facts
+from cpkit.snapshot.collect import collect_until
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.in_progress import new_cas, restore_in_progress
 from cpkit.snapshot.model import NodeFacts, Snapshot
+from cpkit.snapshot.restore import read_restore_facts
 from cpkit.text import join
 
 ETCD_PORT, API_PORT = 2380, 6443

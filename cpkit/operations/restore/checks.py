@@ -18,9 +18,9 @@ from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import SHARED_API_FLAGS
 from cpkit.layout.remedies import MOVE_DUPLICATE
 from cpkit.pki.authorities import ENCRYPTION
-from cpkit.snapshot.collect import ABORTING, RestoreFacts
 from cpkit.snapshot.in_progress import Facts, RestoreInProgress
 from cpkit.snapshot.model import Snapshot
+from cpkit.snapshot.restore import ABORTING, RestoreFacts
 from cpkit.text import join
 from cpkit.versions import Version
 

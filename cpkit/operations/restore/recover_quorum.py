@@ -15,8 +15,9 @@ from cpkit.operations.restore.checks import RestoreOptions, cluster_without_lost
 from cpkit.operations.restore.restore import RestoreResult, restore_etcd
 from cpkit.runs.cluster_lock import require_unlocked
 from cpkit.runs.run import Confirm, Listener
-from cpkit.snapshot.collect import collect, read_restore_facts
+from cpkit.snapshot.collect import collect
 from cpkit.snapshot.in_progress import restore_in_progress
+from cpkit.snapshot.restore import read_restore_facts
 
 READINGS, PAUSE = 3, 4.0  # a slow election is no loss of quorum
 

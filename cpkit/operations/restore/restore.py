@@ -48,10 +48,11 @@ from cpkit.operations.restore.checks import (
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
 from cpkit.runs.run import Confirm, Listener, Meter, Run, step_reporter
-from cpkit.snapshot.collect import ABORTING, RestoreFacts, collect, read_restore_facts
+from cpkit.snapshot.collect import collect
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.in_progress import RestoreInProgress, restore_in_progress
 from cpkit.snapshot.model import Snapshot
+from cpkit.snapshot.restore import ABORTING, RestoreFacts, read_restore_facts
 from cpkit.text import join
 from cpkit.waiting import scaled
 

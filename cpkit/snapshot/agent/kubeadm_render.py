@@ -1,6 +1,5 @@
-"""Have this node's kubeadm render the files that its upgrade rewrites, and print them as JSON beside the real ones.
+"""Render the files that `kubeadm upgrade` rewrites, with the node's own kubeadm.
 
-The text of this file is sent to `python3 - ARGUMENT` on the node, so it uses only the standard library of Python 3.9.
 kubeadm runs with `--dry-run` in a temporary directory. It needs no API server, and nothing stays on the node.
 """
 
@@ -9,23 +8,23 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from cpkit.snapshot.agent.system import PROXIES
+
 TIMEOUT = 15.0  # seconds for one run of kubeadm, which takes a fraction of a second
 LARGEST_FILE = 1 << 20
-PROXIES = ("http_proxy", "https_proxy", "no_proxy")  # kubeadm copies these from its shell into the manifests
 
 
 class RenderFailed(Exception):
-    """Why kubeadm rendered nothing."""
+    """kubeadm did not render the files."""
 
 
 def read(path: Path) -> str:
-    """Return a file's text; empty if it does not exist."""
+    """Return a file's text, or "" if it does not exist."""
     with suppress(FileNotFoundError), path.open(errors="replace") as file:
         return file.read(LARGEST_FILE)
     return ""
@@ -36,7 +35,7 @@ def render(documents: list[Any], phases: list[str], environment: dict[str, str])
     with TemporaryDirectory(prefix="cpkit-kubeadm-") as directory:
         output, config_file = Path(directory, "output"), Path(directory, "kubeadm.yaml")
         output.mkdir()
-        # kubeadm takes a CA without its key, as on every worker, for an external CA and then wants all certificates.
+        # Every worker has the CA without its key. kubeadm would treat it as external and require all certificates.
         certificates = documents[1]["certificatesDir"].rstrip("/")
         others = [json.dumps(document).replace(certificates, directory + certificates) for document in documents[1:]]
         config_file.write_text("\n---\n".join([json.dumps(documents[0]), *others]))
@@ -51,14 +50,14 @@ def run(argv: list[str], environment: dict[str, str]) -> None:
     try:
         done = subprocess.run(argv, env=environment, capture_output=True, timeout=TIMEOUT, check=False)
     except FileNotFoundError as error:
-        raise RenderFailed("kubeadm is not installed there") from error
+        raise RenderFailed("kubeadm is not installed") from error
     if done.returncode:
         lines = done.stderr.decode(errors="replace").splitlines()
         reasons = [line for line in lines if line.strip() and "stack trace" not in line]
-        raise RenderFailed(reasons[-1] if reasons else "no reason given")
+        raise RenderFailed(reasons[-1] if reasons else f"kubeadm exited with code {done.returncode}")
 
 
-def main(documents: list[Any], *, phases: list[str], patches: str, paths: list[str]) -> dict[str, Any]:
+def render_upgrade(documents: list[Any], phases: list[str], patches: str, paths: list[str]) -> dict[str, Any]:
     """Render an InitConfiguration, a ClusterConfiguration and more, with and without patches and proxy variables."""
     plain = {name: value for name, value in os.environ.items() if name.lower() not in PROXIES}
     try:
@@ -75,9 +74,3 @@ def main(documents: list[Any], *, phases: list[str], patches: str, paths: list[s
         }
     except (RenderFailed, OSError, subprocess.SubprocessError) as error:
         return {"error": str(error)[:300]}
-
-
-if __name__ == "__main__":
-    os.environ["PATH"] += ":/usr/local/bin:/usr/sbin:/sbin"
-    os.environ["LC_ALL"] = "C"
-    print(json.dumps(main(json.loads(sys.argv[2]), **json.loads(sys.argv[1]))), flush=True)  # noqa: T201

@@ -1,0 +1,93 @@
+"""Read what a restore needs to know about the control-plane nodes."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from cpkit.inventory.cluster import Cluster, Node
+from cpkit.pki.authorities import CA_KEYS, ENCRYPTION
+from cpkit.snapshot.agent.restore import read_restore
+from cpkit.snapshot.manifests import EtcdStorage, Manifests, read_manifests
+from cpkit.snapshot.model import Disk
+from cpkit.snapshot.remote import run_agent
+from cpkit.ssh import Connection, connect, fan_out
+
+RESTORE_READ_TIMEOUT = 30.0  # seconds for one node; it adds up the files of a large database
+DONE, ABORTING = "done", "aborting"
+# As in playbooks/plugins/modules/cpkit_restore.py.
+RESTORE_STAGES = ("begun", "prepared", "held", "quiet", "switched", "committed", "started", "serving", DONE)
+
+
+@dataclass(frozen=True)
+class RestoreMarker:
+    """How far a restore has come on a node."""
+
+    restore: str = ""
+    backup: str = ""
+    stage: str = ""
+    aside: str = ""  # where the old data is
+    revision: int = 0  # that the restored data has
+    rejected: bool = False  # the restored data failed its check and no API server has used it
+
+    @property
+    def under_way(self) -> bool:
+        """Whether it was begun and is not over."""
+        return self.stage != DONE
+
+    def reached(self, stage: str) -> bool:
+        """Whether it has come so far, or further."""
+        return self.stage in RESTORE_STAGES and RESTORE_STAGES.index(self.stage) >= RESTORE_STAGES.index(stage)
+
+
+@dataclass(frozen=True)
+class RestoreFacts:
+    """One control-plane node; `error` says why it could not be asked."""
+
+    error: str = ""
+    hint: str = ""
+    marker: RestoreMarker | None = None
+    cluster: str = ""  # the cluster it belongs to by its own account
+    digests: Mapping[str, str] = field(default_factory=dict)  # path -> SHA-256, empty for a file that is not there
+    storage: EtcdStorage = field(default_factory=EtcdStorage)
+    other_database: str = ""  # what the running etcd has open, if that is not in the data directory
+    duplicate_manifests: Mapping[str, str] = field(default_factory=dict)  # path -> component
+    member: bool = False  # whether etcd has data here
+    data_size: int = 0
+    data_disk: Disk = field(default_factory=Disk)
+    snapshot_disk: Disk = field(default_factory=Disk)
+    etcdutl: str = ""
+    kubernetes: str = ""
+
+    @property
+    def lacking(self) -> bool:
+        """Whether it has not all that a control-plane node needs beside data: binaries, units, authorities and keys."""
+        files = all(digest for path, digest in self.digests.items() if path not in CA_KEYS)
+        return not (self.error or (self.etcdutl and self.kubernetes and files))
+
+
+def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tuple[str, ...] = ()) -> RestoreFacts:
+    """Read where one node keeps etcd's data, its state, and the digests of these files."""
+    if not cluster.layout.managed:  # the encryption configuration may be at any path
+        paths = tuple(path for path in paths if path != ENCRYPTION)
+    static = cluster.layout.static_pods
+    manifests = read_manifests(connection, timeout=RESTORE_READ_TIMEOUT) if static else Manifests()
+    storage = replace(manifests.etcd, data_dir=manifests.etcd.data_dir or cluster.spec.etcd_data_dir)
+    call = partial(
+        read_restore, data_dir=storage.data_dir, paths=paths, static_pods=static, host_paths=manifests.host_paths
+    )
+    facts = run_agent(connection, call, RestoreFacts, timeout=RESTORE_READ_TIMEOUT)
+    return replace(facts, storage=storage, duplicate_manifests=manifests.duplicates)
+
+
+def read_restore_facts(cluster: Cluster, paths: tuple[str, ...]) -> dict[str, RestoreFacts]:
+    """Read what a restore needs to know of every control-plane node, with the digests of these files."""
+
+    def read(node: Node) -> RestoreFacts:
+        with connect(node) as connection:
+            return read_node_restore_facts(connection, cluster, paths)
+
+    found = fan_out(cluster.control_plane, read, deadline=RESTORE_READ_TIMEOUT + 5)
+    return {
+        name: each if isinstance(each, RestoreFacts) else RestoreFacts(error=each.message, hint=each.hint)
+        for name, each in found.items()
+    }
