@@ -1,4 +1,4 @@
-"""Replace CAs and the service-account key in three stages: trust, issue, distrust."""
+"""Replace CAs and the service account key in three stages: trust, issue and distrust."""
 
 import base64
 import json
@@ -58,12 +58,12 @@ from cpkit.waiting import wait_for
 OPERATION = "rotate-authorities"
 PLAYBOOK = "rotate_ca.yml"
 STAGE_TITLES: Mapping[Stage, str] = {
-    "trust": "Trust old and new",
-    "issue": "Issue with the new",
-    "distrust": "Distrust the old",
+    "trust": "Trust the old and new keys",
+    "issue": "Issue with the new keys",
+    "distrust": "Distrust the old keys",
 }
 ETCD, API, MANAGER, SCHEDULER = "etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"
-# Which CAs each service reads only when it starts, in the order of restarts. It reloads the others by itself.
+# The CAs that each service reads only at startup, in restart order. Services reload the other CAs by themselves.
 READ_AT_START: Mapping[str, frozenset[Name]] = {
     ETCD: frozenset({"etcd"}),
     API: frozenset({"cluster", "etcd", "service_account"}),
@@ -79,7 +79,7 @@ RESTARTS: Mapping[Stage, Mapping[str, frozenset[Name]]] = {
     },
     "distrust": READ_AT_START,
 }
-EMBEDDED = f"{ADMIN}#certificate-authority"  # the CA within admin.conf
+EMBEDDED = f"{ADMIN}#certificate-authority"  # the CA embedded in admin.conf
 TIMEOUT = 10.0
 HANDSHAKE_TIMEOUT = 180.0  # services reload files within a minute
 NODE_USER = "system:node:"
@@ -89,7 +89,7 @@ RUN_AGAIN = "Run the same command again to continue."
 @dataclass(frozen=True)
 class CaPlan:
     names: tuple[Name, ...]
-    new: Mapping[Name, str]  # fingerprints of the new CAs that an earlier run made; empty for a new rotation
+    new: Mapping[Name, str]  # fingerprints of the new CAs that an earlier run created; empty for a new rotation
 
     @property
     def resumed(self) -> bool:
@@ -97,14 +97,14 @@ class CaPlan:
 
 
 def plan_ca_rotation(snapshot: Snapshot, wanted: tuple[Name, ...]) -> CaPlan:
-    """Decide whether to start or to resume. Raises Refused or Unreachable, naming a node, if neither is safe."""
+    """Decide whether to start or resume a rotation; raise Refused or Unreachable if neither is safe."""
     for node, why in unread_nodes(snapshot).items():
-        hint = snapshot.nodes[node].hint or "The CAs of every node must be known before one is replaced."
-        raise Unreachable(f"its CAs are unknown: {why}", node=node, hint=hint)
+        hint = snapshot.nodes[node].hint or "cpkit must read the CAs on every node before it replaces one."
+        raise Unreachable(f"cannot read the node's CAs: {why}", node=node, hint=hint)
     for node, facts in snapshot.workers.items():
         if facts.host is None and "cluster" in wanted:
-            hint = f"{facts.hint}\n  If its machine is lost for good: cpkit node remove {node}"
-            raise Unreachable(f"it would not get the new CA: {facts.error}", node=node, hint=hint)
+            hint = f"{facts.hint}\n  If the host is permanently lost: cpkit node remove {node}"
+            raise Unreachable(f"node is unreachable and would miss the new CA: {facts.error}", node=node, hint=hint)
     new = new_cas(snapshot)
     if new and set(new) != set(wanted):
         raise Refused(
@@ -123,8 +123,8 @@ def _require_same_cas(snapshot: Snapshot, wanted: tuple[Name, ...]) -> None:
         for facts in others:
             if trusted_cas(facts, name) != trusted_cas(first, name):
                 raise Refused(
-                    f"{facts.name} and {first.name} differ in {WORDS[name]}",
-                    hint="See: cpkit health. Copy the right one to all nodes, with its key. Nothing was changed.",
+                    f"{WORDS[name]} differs between {facts.name} and {first.name}",
+                    hint="See: cpkit health. Copy the correct one, with its key, to all nodes. Nothing was changed.",
                 )
         if name in wanted and not trusted_cas(first, name):
             raise Refused(f"{WORDS[name]} cannot be read", node=first.name, hint="See: cpkit certs")
@@ -133,22 +133,22 @@ def _require_same_cas(snapshot: Snapshot, wanted: tuple[Name, ...]) -> None:
 def _require_ca_keys(snapshot: Snapshot, wanted: tuple[Name, ...]) -> None:
     paths = {FILES[name][0] for name in wanted if name != "service_account"}
     for facts in snapshot.control_plane.values():
-        for each in facts.certificates:
-            if each.path in paths and each.key != "match":
-                state = {"absent": "is not on the node", "mismatch": "does not match it"}.get(each.key, "is broken")
-                hint = "cpkit replaces only CAs whose keys are on the nodes. Nothing was changed."
-                raise Refused(f"the key of {each.path} {state}", node=facts.name, hint=hint)
+        for ca in facts.certificates:
+            if ca.path in paths and ca.key != "match":
+                state = {"absent": "is not on the node", "mismatch": "does not match it"}.get(ca.key, "is invalid")
+                hint = "cpkit can replace only CAs whose keys are on the nodes. Nothing was changed."
+                raise Refused(f"the key of {ca.path} {state}", node=facts.name, hint=hint)
 
 
 def trusted_cas(facts: NodeFacts, name: Name) -> tuple[str, ...]:
-    """Fingerprints of what a node trusts as this CA. The first one issues."""
+    """Return the fingerprints that a node trusts for this CA. The first one signs."""
     if name == "service_account":
         return facts.host.rotation.tokens if facts.host and facts.host.rotation else ()
-    return tuple(each.fingerprint for each in facts.certificates if each.path == FILES[name][0] and not each.error)
+    return tuple(ca.fingerprint for ca in facts.certificates if ca.path == FILES[name][0] and not ca.error)
 
 
 def stages_reached(trusted: tuple[str, ...], new: str) -> int:
-    """Count the stages that a CA file is through: 0 if only the old CA is in it, 3 if only the new one is."""
+    """Count the stages that a CA file has completed: 0 if it has only the old CA, 3 if it has only the new one."""
     if new not in trusted:
         return 0
     if trusted[0] != new:
@@ -157,11 +157,11 @@ def stages_reached(trusted: tuple[str, ...], new: str) -> int:
 
 
 def node_stage(facts: NodeFacts, new: Mapping[Name, str]) -> int:
-    return min(stages_reached(trusted_cas(facts, name), mark) for name, mark in new.items())
+    return min(stages_reached(trusted_cas(facts, name), fingerprint) for name, fingerprint in new.items())
 
 
 def is_beyond(snapshot: Snapshot, stage: Stage, new: Mapping[Name, str]) -> bool:
-    """Whether a node is in a later stage, which proves that this one was completed and verified."""
+    """Return whether any node is in a later stage, which proves that this stage was completed and verified."""
     number = STAGES.index(stage) + 1
     return any(facts.host is not None and node_stage(facts, new) > number for facts in snapshot.control_plane.values())
 
@@ -172,12 +172,14 @@ def services_to_restart(stage: Stage, names: Iterable[Name]) -> tuple[str, ...]:
 
 def stage_pass(stage: Stage, new: Mapping[Name, str], variables: Mapping[str, object]) -> Pass:
     units = services_to_restart(stage, new)
-    given = {**variables, "ca_rotation_stage": stage, "ca_rotation_restart": list(units)}
-    return Pass(STAGE_TITLES[stage], PLAYBOOK, stage_done(stage, new), given, tags="nodes", stops_etcd=ETCD in units)
+    variables = {**variables, "ca_rotation_stage": stage, "ca_rotation_restart": list(units)}
+    return Pass(
+        STAGE_TITLES[stage], PLAYBOOK, stage_done(stage, new), variables, tags="nodes", stops_etcd=ETCD in units
+    )
 
 
 def stage_done(stage: Stage, new: Mapping[Name, str]) -> Callable[[Snapshot, str], bool]:
-    """A node is done when its files are of the stage, its services have read them, and no backup copy is left."""
+    """A node is done once it has the stage's files, its services have loaded them, and no rollback copy is left."""
     number = STAGES.index(stage) + 1
 
     def done(snapshot: Snapshot, node: str) -> bool:
@@ -186,7 +188,7 @@ def stage_done(stage: Stage, new: Mapping[Name, str]) -> Callable[[Snapshot, str
         if reached != number:
             return reached > number
         rotation = facts.host.rotation if facts.host else None
-        embedded = tuple(each.fingerprint for each in facts.certificates if each.path == EMBEDDED)
+        embedded = tuple(ca.fingerprint for ca in facts.certificates if ca.path == EMBEDDED)
         return (
             rotation is not None
             and stage not in rotation.kept
@@ -208,50 +210,52 @@ def _services_restarted(facts: NodeFacts, rotation: Rotation, stage: Stage, new:
 
 
 def _last_change(rotation: Rotation, names: Iterable[Name]) -> float:
-    """When the last file changed that services read, in seconds since the boot. Keys of CAs only sign."""
+    """Return when the last file that services read changed, in seconds since boot. CA keys only sign, so skip them."""
     paths = [path for name in names for path in FILES[name] if not path.endswith("ca.key")]
     return max(rotation.changed.get(path, inf) for path in paths)
 
 
 def _leaves_issued(facts: NodeFacts, new: Mapping[Name, str]) -> bool:
-    """Whether the new CAs have issued every leaf."""
-    marks = {FILES[name][0]: mark for name, mark in new.items()}
-    signers = {each.path: each.signer for each in facts.certificates}
+    """Return whether the new CAs have issued every leaf certificate."""
+    fingerprints = {FILES[name][0]: mark for name, mark in new.items()}
+    signers = {certificate.path: certificate.signer for certificate in facts.certificates}
     paths = map(leaf_path, LEAF_NAMES)
-    return all(signers.get(path) == marks[ca_file_of(path)] for path in paths if ca_file_of(path) in marks)
+    return all(
+        signers.get(path) == fingerprints[ca_file_of(path)] for path in paths if ca_file_of(path) in fingerprints
+    )
 
 
 def seconds_issuing(snapshot: Snapshot, names: Collection[Name]) -> float:
-    """Seconds since the last node began to issue with the new CAs, by the nodes' clocks; 0 if one is unknown."""
-    found = []
+    """Return the seconds since the last node began issuing with the new CAs, by its own clock; 0 if one is unknown."""
+    durations = []
     for facts in snapshot.control_plane.values():
         host = facts.host
         if host is None or host.rotation is None or API not in host.units:
             return 0.0
         began = _last_change(host.rotation, names)
-        if "service_account" in names:  # the API server signs tokens with the key that it read when it started
+        if "service_account" in names:  # the API server signs tokens with the key that it read at startup
             began = max(began, host.units[API].started)
-        found.append(max(0.0, host.uptime - began))
-    return min(found)
+        durations.append(max(0.0, host.uptime - began))
+    return min(durations)
 
 
 def mark_unread_nodes(snapshot: Snapshot) -> Snapshot:
-    """Treat a node whose CAs are unknown like one that did not answer."""
+    """Mark nodes whose CAs could not be read as unreachable."""
     unread = {name: replace(snapshot.nodes[name], host=None, error=why) for name, why in unread_nodes(snapshot).items()}
     return replace(snapshot, nodes={**snapshot.nodes, **unread})
 
 
-# What the API publishes.
+# CAs that are published in Kubernetes API objects.
 ROOT_CA_CONFIGMAP = "kube-root-ca.crt"
 CLUSTER_INFO = "/api/v1/namespaces/kube-public/configmaps/cluster-info"
 EXTENSIONS = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication"
 CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 DNS_TIMEOUT = 120.0
-PUBLISH_TIMEOUT = 120.0  # a controller manager may have to be elected first
+PUBLISH_TIMEOUT = 120.0  # kube-controller-manager may have to be elected first
 
 
 def _wait_for(reason_to_wait: Callable[[], str], unit: str, listener: Listener | None = None) -> None:
-    """Wait until there is no reason to any more. Unreachable, with the reason, after two minutes."""
+    """Wait until `reason_to_wait` returns nothing; after PUBLISH_TIMEOUT, raise Unreachable with the reason."""
 
     def is_over(why: str) -> bool:
         if why and listener:
@@ -259,22 +263,22 @@ def _wait_for(reason_to_wait: Callable[[], str], unit: str, listener: Listener |
         return not why
 
     if why := wait_for(reason_to_wait, is_over, timeout=PUBLISH_TIMEOUT, pause=1.0):
-        raise Unreachable(why, hint=f"Look on the nodes: journalctl -u {unit}. {RUN_AGAIN}")
+        raise Unreachable(why, hint=f"On the control-plane nodes, see: journalctl -u {unit}. {RUN_AGAIN}")
 
 
 def find_service_account(api: Api, issuer: str) -> handshakes.ServiceAccount:
-    """A service account to sign test tokens for. In a new cluster it may take a moment to appear."""
+    """Return a service account to sign test tokens for. In a new cluster, it may take a moment to appear."""
     path = "/api/v1/namespaces/kube-system/serviceaccounts/default"
     _wait_for(lambda: "" if api.get(path) else "kube-system has no service account named default", MANAGER)
     return handshakes.ServiceAccount(issuer, "kube-system", "default", api.get(path)["metadata"]["uid"])
 
 
 def publish_cas(api: Api, bundle: str, listener: Listener) -> None:
-    """Wait until every namespace has the CAs for its Pods, and update cluster-info, which kubeadm's nodes join by."""
+    """Wait until every namespace has the CA bundle for its Pods, then update cluster-info for `kubeadm join`."""
 
     def reason_to_wait() -> str:
         late = namespaces_behind(api, bundle)
-        return f"{len(late)} namespaces, as {late[0]}, have no new {ROOT_CA_CONFIGMAP}" if late else ""
+        return f"{ROOT_CA_CONFIGMAP} is outdated in {len(late)} namespaces, such as {late[0]}" if late else ""
 
     _wait_for(reason_to_wait, MANAGER, listener)
     if kubeconfig := (api.get(CLUSTER_INFO) or {}).get("data", {}).get("kubeconfig"):
@@ -283,27 +287,27 @@ def publish_cas(api: Api, bundle: str, listener: Listener) -> None:
 
 
 def namespaces_behind(api: Api, bundle: str) -> list[str]:
-    """Namespaces whose Pods would trust something else than the bundle."""
-    held = {
-        each["metadata"]["namespace"]: split_certificates(each["data"].get("ca.crt", ""))
-        for each in api.items(f"/api/v1/configmaps?fieldSelector=metadata.name={ROOT_CA_CONFIGMAP}")
+    """Return the namespaces whose Pods would trust anything other than the bundle."""
+    published = {
+        configmap["metadata"]["namespace"]: split_certificates(configmap["data"].get("ca.crt", ""))
+        for configmap in api.items(f"/api/v1/configmaps?fieldSelector=metadata.name={ROOT_CA_CONFIGMAP}")
     }
-    namespaces = [each for each in api.items("/api/v1/namespaces") if each["status"]["phase"] != "Terminating"]
-    names = [each["metadata"]["name"] for each in namespaces]
-    return [name for name in names if held.get(name) != split_certificates(bundle)]
+    namespaces = [item for item in api.items("/api/v1/namespaces") if item["status"]["phase"] != "Terminating"]
+    names = [item["metadata"]["name"] for item in namespaces]
+    return [name for name in names if published.get(name) != split_certificates(bundle)]
 
 
 def withdraw_cas(api: Api, distrusted: frozenset[str]) -> None:
-    """Have aggregated API servers distrust the old CAs.
+    """Make aggregated API servers stop trusting the old CAs.
 
-    API servers add their CAs to a ConfigMap and never remove any. So it is deleted, and they write it again at once.
+    API servers add their CAs to a ConfigMap but never remove any, so cpkit deletes it and they recreate it immediately.
     """
 
     def reason_to_wait() -> str:
         api.request("DELETE", EXTENSIONS)
         time.sleep(1.0)
         trusted = split_certificates("".join((api.get(EXTENSIONS) or {}).get("data", {}).values()))
-        problem = "has an old CA" if trusted & distrusted else "" if trusted else "was not written again"
+        problem = "still has an old CA" if trusted & distrusted else "" if trusted else "was not recreated"
         return problem and f"kube-system/extension-apiserver-authentication {problem}"
 
     _wait_for(reason_to_wait, API)
@@ -313,9 +317,9 @@ def split_certificates(bundle: str) -> frozenset[str]:
     return frozenset(PUBLIC_CERTIFICATES.findall(bundle))
 
 
-# Who still needs the old ones.
+# Clients that still need the old CAs.
 HOUR = 3600.0
-TOKEN_RENEWAL = 25 * HOUR  # the kubelet replaces a token after a day at the latest, and then Pods read it again
+TOKEN_RENEWAL = 25 * HOUR  # the kubelet refreshes a token within a day, and Pods then reload it
 AUDIT_LOG = "/var/log/kubernetes/audit.log"
 AUDIT_LOG_TAIL = 8 << 20  # bytes
 RECENT = 600.0  # seconds
@@ -324,7 +328,7 @@ CREDENTIAL = re.compile(r'"X509SHA256=([0-9a-f]{64})"')
 
 @dataclass(frozen=True)
 class OldClient:
-    """A client that used an old certificate, from where, and how many seconds ago."""
+    """A client that used an old certificate: its user, its address, and how many seconds ago."""
 
     user: str
     address: str
@@ -332,30 +336,30 @@ class OldClient:
 
 
 def seconds_needed(api: Api, names: Collection[Name]) -> float:
-    """Seconds for which Nodes and Pods need the old CAs after the new ones issue; 0 if there are none."""
+    """Return how long nodes and Pods need the old CAs once the new ones issue, in seconds; 0 without any nodes."""
     if not {"cluster", "service_account"} & set(names) or not api.get("/api/v1/nodes?limit=1")["items"]:
         return 0.0
     return longest_token_life(api.items("/api/v1/pods")) if "service_account" in names else HOUR
 
 
 def longest_token_life(pods: Iterable[Mapping[str, Any]]) -> float:
-    """Seconds after which no Pod uses a token that it has now."""
-    lives = [
+    """Return the seconds after which no Pod still uses its current token."""
+    lifetimes = [
         source["serviceAccountToken"].get("expirationSeconds", HOUR)
         for pod in pods
         for volume in pod["spec"].get("volumes", ())
         for source in volume.get("projected", {}).get("sources") or ()
         if "serviceAccountToken" in source
     ]
-    return float(min(max([HOUR, *lives]), TOKEN_RENEWAL))
+    return float(min(max([HOUR, *lifetimes]), TOKEN_RENEWAL))
 
 
 def old_clients(cluster: Cluster, snapshot: Snapshot, new: Authority) -> tuple[OldClient, ...]:
-    """Clients in the audit logs whose certificates are not known to be from the new CA."""
-    mark = new.certificate.fingerprint(hashes.SHA256()).hex()
+    """Return the clients in the audit logs whose certificates are not known to be from the new CA."""
+    signer = new.certificate.fingerprint(hashes.SHA256()).hex()
     nodes = (*snapshot.control_plane.values(), *snapshot.workers.values())
-    known = {each.fingerprint for facts in nodes for each in facts.certificates if each.signer == mark}
-    for csr in admin_api(cluster).items(CSRS):  # the controller manager signs for kubelets
+    known = {cert.fingerprint for facts in nodes for cert in facts.certificates if cert.signer == signer}
+    for csr in admin_api(cluster).items(CSRS):  # kube-controller-manager signs these for kubelets
         issued = certificate_from_pem(base64.b64decode(csr["status"].get("certificate", "")).decode())
         if issued and is_issued_by(issued, new.certificate):
             known.add(issued.fingerprint(hashes.SHA256()).hex())
@@ -368,49 +372,46 @@ def old_clients(cluster: Cluster, snapshot: Snapshot, new: Authority) -> tuple[O
 
 def _read_audit_log(node: Node) -> str:
     with connect(node) as connection:
-        done = connection.run(["tail", f"--bytes={AUDIT_LOG_TAIL}", AUDIT_LOG], sudo=True, timeout=TIMEOUT)
-    return done.stdout.decode("utf-8", "replace")
+        result = connection.run(["tail", f"--bytes={AUDIT_LOG_TAIL}", AUDIT_LOG], sudo=True, timeout=TIMEOUT)
+    return result.stdout.decode("utf-8", "replace")
 
 
 def unknown_clients(
     lines: Iterable[str], known: set[str], nodes: set[str], now: float, *, within: float
 ) -> tuple[OldClient, ...]:
-    """Find clients with certificates that are not known, apart from the control plane's own services and cpkit."""
+    """Find clients with unknown certificates, ignoring cpkit and the services on the cluster's own nodes."""
     last: dict[tuple[str, str], float] = {}
     for line in lines:
-        shown = CREDENTIAL.search(line)
-        if not shown or shown[1] in known:
+        credential = CREDENTIAL.search(line)
+        if not credential or credential[1] in known:
             continue
         try:
             event = json.loads(line)
-        except ValueError:  # the first line is cut
+        except ValueError:  # tail truncates the first line
             continue
         user, address = event["user"]["username"], event["sourceIPs"][0]
         if address != "127.0.0.1" and not (address in nodes and user.startswith(("system:kube-", "system:node:"))):
             at = datetime.fromisoformat(event["requestReceivedTimestamp"]).timestamp()
             last[user, address] = max(at, last.get((user, address), 0.0))
-    found = [OldClient(*client, round(max(0.0, now - at), 1)) for client, at in sorted(last.items())]
-    return tuple(each for each in found if each.seconds <= within)
+    clients = [OldClient(*client, round(max(0.0, now - at), 1)) for client, at in sorted(last.items())]
+    return tuple(client for client in clients if client.seconds <= within)
 
 
 def refuse_old_kubelets(clients: Iterable[OldClient], inventory: Collection[str]) -> None:
-    """Refuse to distrust the old CA while a Node outside the inventory may have a certificate of it."""
-    names = [each.user.removeprefix(NODE_USER) for each in clients if each.user.startswith(NODE_USER)]
-    if nodes := [name for name in names if name not in inventory]:  # those of the inventory have certificates of both
+    """Refuse to distrust the old CA while a node outside the inventory may still have a certificate from it."""
+    names = [client.user.removeprefix(NODE_USER) for client in clients if client.user.startswith(NODE_USER)]
+    if nodes := [name for name in names if name not in inventory]:  # inventory nodes have certificates for both CAs
         raise Refused(
-            f"{', '.join(nodes)} may be cut off: it is not in the inventory, and may still need the old CA",
-            hint="Add it to the inventory, and run the same command again. If it has a certificate of the new CA\n"
-            "  already, or is gone for good: --distrust-now",
+            f"{', '.join(nodes)} may lose API access: it is not in the inventory, and may still need the old CA",
+            hint="Add it to the inventory, and run the same command again. If it already has a certificate from\n"
+            "  the new CA, or is permanently gone, add: --distrust-now",
         )
-
-
-# The run.
 
 
 @dataclass(frozen=True)
 class RotateCaOptions:
     names: tuple[Name, ...]
-    pause: bool | None = None  # before the old ones are distrusted; None for as long as Nodes and Pods need them
+    pause: bool | None = None  # pause before distrusting the old keys; None pauses while nodes and Pods need them
     dry_run: bool = False
     allow_degraded: bool = False
     kubeconfig: Path | None = None
@@ -421,10 +422,10 @@ class RotateCaOptions:
 class RotateCaResult:
     plan: CaPlan
     directory: Path
-    pause: float  # seconds for which the old ones stay trusted after the new ones issue; may be infinite
-    proven: int = 0  # handshakes with the expected result
+    pause: float  # seconds for which the old keys stay trusted after the new ones issue; may be infinite
+    proven: int = 0  # handshakes that had the expected result
     paused: bool = False
-    until: float = 0.0  # when a paused rotation may continue; 0 for at any time
+    until: float = 0.0  # when a paused rotation can continue; 0 means at any time
     old_clients: tuple[OldClient, ...] = ()
     seconds: float = 0.0
     availability: str = ""
@@ -433,7 +434,7 @@ class RotateCaResult:
 
 
 def rotate_ca(cluster: Cluster, options: RotateCaOptions, listener: Listener, *, confirm: Confirm) -> RotateCaResult:
-    """Replace CAs, or continue a rotation that was interrupted or has paused."""
+    """Replace CAs, or continue an interrupted or paused rotation."""
     if options.kubeconfig:
         check_kubeconfig_path(options.kubeconfig, cluster.name, merge=options.merge)
     with open_change(cluster, OPERATION, listener) as plays:
@@ -448,9 +449,9 @@ def rotate_ca(cluster: Cluster, options: RotateCaOptions, listener: Listener, *,
             confirm(format_ca_plan(cluster, plan, done.pause))
             succession = _load_or_create_cas(cluster, snapshot, plan)
             servers = {node.name: Endpoint(node.address) for node in cluster.control_plane}
-            # No administrator's certificate is valid from the beginning to the end, so no watch is followed.
+            # No admin certificate is valid for the whole rotation, so the monitor keeps no watch open.
             monitor = Monitor(cluster.endpoint, succession.at("issue").cluster.bundle_pem, servers, None).start()
-            with monitored(plays, monitor) as seen:
+            with monitored(plays, monitor) as observed:
                 try:
                     CaRotation(cluster, options, succession, plays, monitor, done).run()
                 finally:
@@ -459,9 +460,9 @@ def rotate_ca(cluster: Cluster, options: RotateCaOptions, listener: Listener, *,
                         resumed=plan.resumed,
                         proven=done.proven,
                         paused=done.paused,
-                        presenting=[asdict(each) for each in done.old_clients],
+                        presenting=[asdict(client) for client in done.old_clients],
                     )
-            done.availability, done.failed = seen.availability, seen.seen.failed if seen.seen else 0
+            done.availability, done.failed = observed.availability, observed.seen.failed if observed.seen else 0
         if not done.paused:
             run.write("target", names=plan.names)
             run.write("finished")
@@ -479,7 +480,7 @@ def _pause_seconds(cluster: Cluster, snapshot: Snapshot, plan: CaPlan, wanted: b
 
 
 def _is_finished(cluster: Cluster, snapshot: Snapshot, plan: CaPlan) -> bool:
-    """Whether an earlier run completed the rotation and was killed before it recorded that."""
+    """Return whether an earlier run completed the rotation but was killed before recording that."""
     if plan.resumed:  # copies of the old CAs are still on the nodes
         return False
     earlier = unfinished_target(cluster.name, OPERATION) or {}
@@ -490,7 +491,7 @@ def _is_finished(cluster: Cluster, snapshot: Snapshot, plan: CaPlan) -> bool:
 
 
 def _load_or_create_cas(cluster: Cluster, snapshot: Snapshot, plan: CaPlan) -> CaSuccession:
-    """Read the old and new CAs from a node that has them; for a new rotation, create the new ones in memory."""
+    """Read the old and new CAs from a node that has them. For a new rotation, create the new CAs in memory."""
     complete = [
         node
         for node in cluster.control_plane
@@ -498,7 +499,7 @@ def _load_or_create_cas(cluster: Cluster, snapshot: Snapshot, plan: CaPlan) -> C
     ]
     paths = [*SHARED_FILES, SERVICE_ACCOUNT_PUBLIC]
     if plan.resumed:
-        paths += [kept_path(path, each) for name in plan.names for path in FILES[name] for each in ("old", "new")]
+        paths += [kept_path(path, age) for name in plan.names for path in FILES[name] for age in ("old", "new")]
     with connect(complete[0]) as connection:
         held = {path: data.decode() for path, data in read_files(connection, paths, timeout=TIMEOUT).items()}
     try:
@@ -515,32 +516,32 @@ def format_ca_plan(cluster: Cluster, plan: CaPlan, pause: float) -> str:
     lines = [f"{cluster.name}: {head} {', '.join(WORDS[name] for name in plan.names)}"]
     for number, stage in enumerate(STAGES, 1):
         units = ", ".join(services_to_restart(stage, plan.names)) or "nothing"
-        lines.append(f"  {number}. {STAGE_TITLES[stage].lower()}, one node after the other; restarts on each: {units}")
+        lines.append(f"  {number}. {STAGE_TITLES[stage].lower()}, one node at a time; restarts on each node: {units}")
         if stage == "issue" and pause == inf:
-            lines.append("     then stop; continue with the same command without --pause-before-distrust")
+            lines.append("     then pause; to continue, run the same command without --pause-before-distrust")
         elif stage == "issue" and pause:
-            lines.append(f"     then stop until Nodes and Pods have had {pause / HOUR:.2g} h to load the new ones;")
-            lines.append("     continue with the same command, or do not stop with --distrust-now")
+            lines.append(f"     then pause for {pause / HOUR:.2g} h, so that nodes and Pods can load the new keys;")
+            lines.append("     to continue, run the same command again, or skip the pause with --distrust-now")
     lines.append("  After each stage, handshakes with old and new credentials verify every node.")
     if manual := format_manual_steps(cluster, plan.names):
-        lines += ["  Clients that have only the old ones work until stage 3. By then, update:", *manual]
+        lines += ["  Clients that have only the old keys work until stage 3. Before then, update:", *manual]
     return "\n".join(lines)
 
 
 def format_manual_steps(cluster: Cluster, names: tuple[Name, ...]) -> list[str]:
-    """What users have to update before the old ones are distrusted."""
+    """List what users must update before the old keys are distrusted."""
     balancer = ["your load balancer, if it verifies the API servers"] if not cluster.load_balancers else []
-    found = {
-        "cluster": ["kubeconfigs", "Pods that read the CA only when they start: restart them", *balancer],
-        "etcd": ["clients of etcd outside the control plane"],
-        "service_account": ["tokens that no kubelet renews: in Secrets, or from kubectl create token"],
+    steps = {
+        "cluster": ["kubeconfigs", "Pods that read the CA only at startup: restart them", *balancer],
+        "etcd": ["etcd clients outside the control plane"],
+        "service_account": ["tokens that the kubelet does not refresh: those in Secrets or from kubectl create token"],
     }
-    return [f"  - {text}" for name in names for text in found.get(name, ())]
+    return [f"  - {text}" for name in names for text in steps.get(name, ())]
 
 
 @dataclass(frozen=True)
 class CaRotation:
-    """The way through all stages, from wherever the nodes are."""
+    """Takes the cluster through all remaining stages of a rotation."""
 
     cluster: Cluster
     options: RotateCaOptions
@@ -550,7 +551,7 @@ class CaRotation:
     done: RotateCaResult
 
     def run(self) -> None:
-        """Go through the stages under the cluster's lock, then remove the copies of the old CAs."""
+        """Run the stages while holding the cluster lock, then remove the copies of the old CAs."""
         names, account = self.succession.names, None
         if "service_account" in names:
             issuer = f"https://kubernetes.default.svc.{self.cluster.spec.cluster_dns_domain}"
@@ -573,7 +574,7 @@ class CaRotation:
                 self.plays.play(PLAYBOOK, tags="finish")
 
     def _take_nodes_through(self, stage: Stage, halt: Halt) -> Literal["done", "verified before"]:
-        """Take every node through a stage, unless an earlier run had completed and verified it."""
+        """Take every node through a stage, unless an earlier run completed and verified it."""
         new, look = self.succession.fingerprints, collect_and_log_leader(self.plays)
         with secrets_descriptor(self.succession.files(stage)) as descriptor:
             plays = replace(self.plays, keep_open=(descriptor,))
@@ -588,7 +589,7 @@ class CaRotation:
         return "verified before" if not turns and is_beyond(mark_unread_nodes(look()), stage, new) else "done"
 
     def _publish(self, stage: Stage, halt: Halt) -> None:
-        """Give the CAs that are trusted from now on to load balancers and Pods."""
+        """Distribute the stage's CA bundle to load balancers and Pods."""
         if "cluster" not in self.succession.names or stage == "issue":
             return
         bundle = self.succession.at("issue" if stage == "trust" else stage).cluster.bundle_pem
@@ -606,25 +607,25 @@ class CaRotation:
             publish_cas(admin_api(self.cluster), bundle, self.plays.listener)
 
     def _verify(self, stage: Stage, account: handshakes.ServiceAccount | None) -> None:
-        _, found = wait_until_healthy(
+        _, findings = wait_until_healthy(
             lambda: handshakes.try_handshakes(self.cluster, self.succession, account),
-            lambda seen: judge_handshakes(seen, stage),
+            lambda results: judge_handshakes(results, stage),
             deadline=HANDSHAKE_TIMEOUT,
         )
         hint = f"The next stage was not started. {RUN_AGAIN}"
-        raise_blocking(found, f"'{STAGE_TITLES[stage]}' is not complete", hint, failed=CpkitError)
-        self.done.proven += len(found)
+        raise_blocking(findings, f"the stage '{STAGE_TITLES[stage]}' failed verification", hint, failed=CpkitError)
+        self.done.proven += len(findings)
 
     def _withdraw(self, stage: Stage) -> None:
         if stage == "distrust" and {"cluster", "front_proxy"} & set(self.succession.names):
             with self.plays.step(f"{STAGE_TITLES[stage]} in aggregated API servers"):
                 old, new = (
-                    split_certificates("".join(self.succession.at(each).files().values())) for each in STAGES[1:]
+                    split_certificates("".join(self.succession.at(later).files().values())) for later in STAGES[1:]
                 )
                 withdraw_cas(admin_api(self.cluster), old - new)
 
     def _renew_kubelets(self, stage: Stage, halt: Halt) -> None:
-        """Have every node trust what is trusted from now on, before the old CA goes and once it is gone."""
+        """Give every kubelet the current CA bundle, both before and after the old CA is removed."""
         if "cluster" in self.succession.names and stage != "trust":
             kubelets = Pass(
                 f"{STAGE_TITLES[stage]} in the kubelet",
@@ -637,20 +638,20 @@ class CaRotation:
             run_passes(self.plays, [kubelets], halt, allow_degraded=self.options.allow_degraded)
 
     def _restart_addons(self) -> None:
-        """Have cpkit's Pods read the new CA and get a token of the new key, which they would do too late."""
+        """Restart cpkit's add-ons, which would otherwise load the new CA and token too late."""
         if not {"cluster", "service_account"} & set(self.succession.names):
             return
         kube_system = "--namespace=kube-system"
         for title, label in (("CoreDNS", "k8s-app=kube-dns"), ("metrics-server", "cpkit/addon=metrics-server")):
-            words = ("get", "deployments", kube_system, f"--selector={label}", "--output=name")
-            for name in kubectl(self.cluster, *words).split():  # none in a control plane that was installed alone
+            args = ("get", "deployments", kube_system, f"--selector={label}", "--output=name")
+            for name in kubectl(self.cluster, *args).split():  # a bare control plane has no add-ons
                 with self.plays.step(f"Restart {title}"):
                     kubectl(self.cluster, "rollout", "restart", kube_system, name)
                     wait = (kube_system, name, f"--timeout={DNS_TIMEOUT}s")
                     kubectl(self.cluster, "rollout", "status", *wait, timeout=DNS_TIMEOUT + 10)
 
     def _pauses(self) -> bool:
-        """Whether to stop before the old ones are distrusted."""
+        """Return whether to pause before the old keys are distrusted."""
         if not self.done.pause:
             return False
         snapshot = collect_from_all(self.cluster)

@@ -43,21 +43,21 @@ RECOVERY_TIMEOUT = 180.0
 @dataclass(frozen=True)
 class RotationPlan:
     target: RenewalTarget
-    order: tuple[str, ...]  # the workers last, all at once
+    order: tuple[str, ...]  # workers come last, and are renewed together
     resumed: bool = False
-    unknown: tuple[str, ...] = ()  # nodes that did not answer
-    at_once: bool = False  # on all nodes at the same time, as an expired cluster does not work anyway
-    refused: str = ""  # why it cannot start now
+    unknown: tuple[str, ...] = ()  # unreachable nodes
+    at_once: bool = False  # renew on all nodes at once, because a cluster with expired certificates is already down
+    refused: str = ""  # why the renewal cannot start now
 
     @property
     def restarts(self) -> bool:
-        """Controllers hold connections open with an expired certificate until they are restarted.
+        """Whether the controllers must restart.
 
-        Those of kubeadm's read their certificate only when they start.
+        They keep using connections made with an expired certificate, and kubeadm's read theirs only at startup.
         """
         return any(
-            each.name in CONTROLLER_FILES or (each.name in CONTROLLERS and each.why == EXPIRED)
-            for each in self.target.leaves
+            leaf.name in CONTROLLER_FILES or (leaf.name in CONTROLLERS and leaf.why == EXPIRED)
+            for leaf in self.target.leaves
         )
 
 
@@ -65,7 +65,7 @@ class RotationPlan:
 class RotateCertsResult:
     plan: RotationPlan
     directory: Path
-    command: str  # does the same without cpkit
+    command: str  # the equivalent ansible-playbook command
     renewed: tuple[tuple[DueLeaf, str], ...] = ()  # with the new serial
     seconds: float = 0.0
     availability: str = ""
@@ -73,13 +73,13 @@ class RotateCertsResult:
 
 
 def plan_rotation(cluster: Cluster, snapshot: Snapshot, options: RotateCertsOptions) -> RotationPlan:
-    """Find what is due, and what an interrupted run has left to do."""
+    """Find the certificates that are due, including those that an interrupted run did not finish."""
     due, earlier = due_leaves(cluster, snapshot, options.renewal), unfinished_target(cluster.name, OPERATION)
     target, resumed = due, False
     if earlier:
         left = RenewalTarget.from_journal(earlier["nodes"]).left(snapshot)
         same = earlier["choice"] == options.choice and (options.renewal.everything or options.renewal.only)
-        # The same choice would name again what the earlier run has renewed. Only nodes that it did not reach are new.
+        # The same options would select the already renewed certificates again, so add only nodes that are new.
         new = {node: leaves for node, leaves in due.nodes.items() if not same or node not in left.nodes}
         copies = any(facts.host is not None and facts.host.kept for facts in snapshot.control_plane.values())
         target, resumed = left.over(RenewalTarget(new)), bool(left.leaves) or copies
@@ -89,7 +89,7 @@ def plan_rotation(cluster: Cluster, snapshot: Snapshot, options: RotateCertsOpti
     unknown = tuple(name for name in (*snapshot.control_plane, *snapshot.workers) if name not in due.nodes)
     if not order and not workers and unknown:
         facts = snapshot.nodes[unknown[0]]
-        raise Unreachable(f"its certificates are unknown: {facts.error}", node=facts.name, hint=facts.hint)
+        raise Unreachable(f"cannot read the node's certificates: {facts.error}", node=facts.name, hint=facts.hint)
     _refuse_expired_cluster(target, snapshot)
     require_ca_keys(snapshot, order or (tuple(snapshot.control_plane) if workers else ()))
     gate = (
@@ -97,27 +97,30 @@ def plan_rotation(cluster: Cluster, snapshot: Snapshot, options: RotateCertsOpti
         if order
         else ()
     )
-    refused = next((f"{found.node or 'cluster'}: {found.text}" for found in gate if found.blocks), "")
+    refused = next((f"{finding.node or 'cluster'}: {finding.text}" for finding in gate if finding.blocks), "")
     return RotationPlan(target, order + workers, resumed, unknown, refused=refused)
 
 
 def _refuse_expired_cluster(target: RenewalTarget, snapshot: Snapshot) -> None:
-    """Refuse to go node by node where that cannot work: with expired certificates, members do not find together."""
-    total, silent = len(snapshot.plan.members), sum(bool(each.error) for each in snapshot.etcd.statuses.values())
-    if any(each.why == EXPIRED for each in target.leaves) and 2 * silent >= total:
-        text = f"certificates have expired, and {total - silent} of {total} etcd members answer"
+    """Refuse a rolling renewal if it cannot work, because members with expired certificates cannot form a quorum."""
+    total = len(snapshot.plan.members)
+    unreachable = sum(bool(status.error) for status in snapshot.etcd.statuses.values())
+    if any(leaf.why == EXPIRED for leaf in target.leaves) and 2 * unreachable >= total:
+        text = f"certificates have expired, and {total - unreachable} of {total} etcd members are reachable"
         raise Refused(text, hint="Renew them on all nodes at once: cpkit rotate-certs --recover-expired")
 
 
 def require_ca_keys(snapshot: Snapshot, nodes: tuple[str, ...], hint: str = "") -> None:
-    """Refuse to sign certificates where the key of a CA is kept elsewhere."""
-    request = snapshot.layout.unsupported.get("external-ca", "cpkit rotate-certs --csr-dir FOLDER")
-    hint = hint or f"If it is kept elsewhere on purpose, sign there: {request}"
+    """Refuse to sign certificates if a CA's key is not on the node."""
+    request = snapshot.layout.unsupported.get("external-ca", "cpkit rotate-certs --csr-dir DIR")
+    hint = hint or f"If you use an external CA, have it sign the certificates: {request}"
     signing = [path for path in AUTHORITIES if path != ETCD_CA[0] or not snapshot.plan.external_etcd]
     for node in nodes:
-        for each in snapshot.nodes[node].certificates:
-            if each.path in signing and each.key == "absent":
-                raise Refused(f"the key of {short_path(each.path)} is missing, so it cannot sign", node=node, hint=hint)
+        for ca in snapshot.nodes[node].certificates:
+            if ca.path in signing and ca.key == "absent":
+                raise Refused(
+                    f"the key of {short_path(ca.path)} is missing, so cpkit cannot sign", node=node, hint=hint
+                )
 
 
 def format_rotation_plan(cluster: str, plan: RotationPlan) -> str:
@@ -141,7 +144,7 @@ def format_rotation_plan(cluster: str, plan: RotationPlan) -> str:
 def rotate_certs(
     cluster: Cluster, options: RotateCertsOptions, listener: Listener, *, confirm: Confirm
 ) -> RotateCertsResult:
-    """Renew what is due, and what an interrupted run has left. If nothing is, no node is touched."""
+    """Renew the certificates that are due, and finish an interrupted run. Without any work, no node is changed."""
     if options.kubeconfig:
         check_kubeconfig_path(options.kubeconfig, cluster.name, merge=options.merge)
     with open_change(cluster, OPERATION, listener) as plays:
@@ -155,15 +158,15 @@ def rotate_certs(
             return done
         if plan.order:
             confirm(format_rotation_plan(cluster.name, plan))
-            silent = {name: facts.error for name, facts in snapshot.nodes.items() if facts.host is None}
-            run.write("plan", nodes=plan.order, silent=silent, command=command)
+            unreachable = {name: facts.error for name, facts in snapshot.nodes.items() if facts.host is None}
+            run.write("plan", nodes=plan.order, silent=unreachable, command=command)
             run.report(renewed=[], resumed=plan.resumed, command=command)
-            with monitored(plays, monitor_api(cluster, nodes=True)) as seen:
+            with monitored(plays, monitor_api(cluster, nodes=True)) as monitor:
                 _renew_leaves(plays, plan, options, snapshot)
                 done.renewed = leaf_serials(plan.target, collect(cluster))
                 run.report(renewed=format_renewed(done.renewed))
-            done.availability = seen.availability
-        else:  # whatever an earlier run began is complete
+            done.availability = monitor.availability
+        else:  # any earlier run's work is complete
             run.write("target", choice=options.choice, nodes={})
         run.write("finished")
         return _complete(cluster, options, done, run.started)
@@ -180,32 +183,32 @@ def _complete(
 
 
 def _renew_leaves(plays: Plays, plan: RotationPlan, options: RotateCertsOptions, snapshot: Snapshot) -> None:
-    """Renew one node after the other, with the cluster's lock on every node that answers."""
+    """Renew one node at a time, holding the cluster lock on every reachable node."""
     begun = False
 
-    def turn(now: Turn) -> None:
+    def renew(turn: Turn) -> None:
         nonlocal begun
         if not begun:  # a run that was refused before the first node leaves nothing to resume
             plays.run.write("target", choice=options.choice, nodes=plan.target.to_journal())
             begun = True
-        plays.change_node(now)
+        plays.change_node(turn)
 
     reachable = [name for name, facts in snapshot.control_plane.items() if facts.host is not None]
     renewal, workers = renewal_pass(plan.target), [node for node in plan.order if node in snapshot.workers]
     with stop_after_node(plays.listener) as halt, plays.locked(",".join(reachable)):
         passes = [renewal, on_workers(renewal, workers, reachable)]
-        run_passes(plays, passes, halt, change=turn, allow_degraded=options.allow_degraded)
+        run_passes(plays, passes, halt, change=renew, allow_degraded=options.allow_degraded)
 
 
 def _playbook_variables(renewal: Renewal) -> dict[str, Any]:
-    """The user's choice, for somebody who runs the playbook without cpkit."""
+    """Express the user's options as playbook variables, for running the playbook without cpkit."""
     variables: dict[str, Any] = {"certificates_renew": "all"} if renewal.everything else {}
     variables |= {"certificates_only": sorted(renewal.only)} if renewal.only else {}
     return variables | ({"certificates_days": int(renewal.days)} if renewal.days else {})
 
 
 def format_renewed(renewed: tuple[tuple[DueLeaf, str], ...]) -> list[dict[str, str]]:
-    return [{"node": each.node, "leaf": each.name, "old": each.serial, "new": new} for each, new in renewed]
+    return [{"node": leaf.node, "leaf": leaf.name, "old": leaf.serial, "new": new} for leaf, new in renewed]
 
 
 def recover_expired_certificates(
@@ -223,7 +226,7 @@ def recover_expired_certificates(
             RECOVER_PLAYBOOK,
             limit=",".join(plan.target.nodes),
             certificates_target=plan.target.variables(),
-            lock_during_restore=True,  # which cannot be finished with expired certificates
+            lock_during_restore=True,  # a restore cannot finish with expired certificates
         )
         done = RotateCertsResult(plan, run.directory, ansible.equivalent(replace(play, variables={})))
         if options.dry_run:
@@ -235,7 +238,7 @@ def recover_expired_certificates(
         finally:
             plays.release_lock(play)
         if begun := restore_in_progress(read_restore_facts(cluster, ())):
-            listener.say(f"A restore of {begun.backup} is in progress. Finish it now, with the same command as before.")
+            listener.say(f"A restore of {begun.backup} is in progress. Finish it now by running the restore again.")
         else:
             with plays.step("Wait until the cluster is healthy"):
                 _wait_until_recovered(cluster, plan, listener)
@@ -248,37 +251,39 @@ def recover_expired_certificates(
 def _plan_recovery(cluster: Cluster, snapshot: Snapshot) -> RotationPlan:
     target, total = due_leaves(cluster, snapshot, Renewal()), len(snapshot.control_plane)
     unknown = tuple(name for name in (*snapshot.control_plane, *snapshot.workers) if name not in target.nodes)
-    answering = len(target.nodes.keys() & snapshot.control_plane.keys())
-    if answering <= total // 2:
+    reachable = len(target.nodes.keys() & snapshot.control_plane.keys())
+    if reachable <= total // 2:
         facts = snapshot.nodes[unknown[0]]
-        text = f"{answering} of {total} nodes answer, {total // 2 + 1} are needed: {facts.error}"
+        text = f"{reachable} of {total} nodes are reachable, but {total // 2 + 1} are required: {facts.error}"
         raise Unreachable(text, node=facts.name, hint=facts.hint)
-    for found in judge(snapshot, ["certs.authorities"]):
-        if found.level == "fail":
-            raise Refused(found.text, node=found.node, hint=found.hint)
+    for finding in judge(snapshot, ["certs.authorities"]):
+        if finding.level == "fail":
+            raise Refused(finding.text, node=finding.node, hint=finding.hint)
     for node in target.nodes:
-        for each in snapshot.nodes[node].certificates:
-            if each.path in AUTHORITIES and not each.error and days_left(each, snapshot.taken) <= 0:
+        for ca in snapshot.nodes[node].certificates:
+            if ca.path in AUTHORITIES and not ca.error and days_left(ca, snapshot.taken) <= 0:
                 hint = (
-                    "Is the node's clock right? If so, extend each CA with its own key:\n"
+                    "Check the node's clock. If it is correct, extend each CA using its existing key:\n"
                     "  openssl x509 -in ca.crt -signkey ca.key -days 3650 -out new.crt\n"
-                    "  Install it as ca.crt everywhere, restart etcd and kube-apiserver, and run this again."
+                    "  Install it as ca.crt on all nodes, restart etcd and kube-apiserver, and try again."
                 )
-                raise Refused(f"the CA {each.path} has expired itself", node=node, hint=hint)
-    if not any(each.why == EXPIRED for each in target.leaves):
+                raise Refused(f"the CA {ca.path} itself has expired", node=node, hint=hint)
+    if not any(leaf.why == EXPIRED for leaf in target.leaves):
         raise UsageError("no certificate has expired", hint="Renew without downtime: cpkit rotate-certs")
     order = tuple(node for node, leaves in target.nodes.items() if leaves)
-    hint = "Put the keys of the CAs on every control-plane node until this is done: --csr-dir needs a running etcd."
+    hint = "Temporarily put the CA keys on every control-plane node, because --csr-dir needs a running etcd."
     require_ca_keys(snapshot, tuple(node for node in order if node in snapshot.control_plane), hint)
     return RotationPlan(target, order, unknown=unknown, at_once=True)
 
 
 def _wait_until_recovered(cluster: Cluster, plan: RotationPlan, listener: Listener) -> None:
-    """Wait until all is well on the nodes that answered."""
+    """Wait until the reachable nodes are healthy."""
     others = cluster.layout.addon_checks
 
     def check(snapshot: Snapshot) -> tuple[Finding, ...]:
-        return tuple(each for each in judge(snapshot) if each.node not in plan.unknown and each.check not in others)
+        return tuple(
+            finding for finding in judge(snapshot) if finding.node not in plan.unknown and finding.check not in others
+        )
 
-    _, found = wait_until_healthy(lambda: collect(cluster), check, deadline=RECOVERY_TIMEOUT, show=listener.status)
-    raise_blocking(found, "certificates are renewed, but the cluster is not healthy yet", "See: cpkit health")
+    _, findings = wait_until_healthy(lambda: collect(cluster), check, deadline=RECOVERY_TIMEOUT, show=listener.status)
+    raise_blocking(findings, "certificates are renewed, but the cluster is not healthy yet", "See: cpkit health")

@@ -42,7 +42,7 @@ from cpkit.waiting import wait_for
 OPERATION = "rotate-encryption"
 PLAYBOOK = "rotate_encryption_key.yml"
 STAGE_TITLES = {"add": "Add the new key", "promote": "Encrypt with the new key", "drop": "Drop the old key"}
-RELOAD_TIMEOUT = 150.0  # API servers look for a new file once a minute
+RELOAD_TIMEOUT = 150.0  # API servers check for a new file once a minute
 READ_TIMEOUT = 10.0
 SLOW_NODE_TIMEOUT = 30.0
 POLL_INTERVAL = 2.0
@@ -53,7 +53,7 @@ METRIC = "apiserver_encryption_config_controller_last_config_info"
 LOADED = re.compile(rf'^{METRIC}\{{.*?[{{,]hash="(?:sha256:)?([0-9a-f]+)"', re.MULTILINE)
 ENCRYPTED = re.compile(rb"k8s:enc:(\w+):v\d+:([^:]+):")
 PLAIN = "(not encrypted)"
-# Only names leave the API server, never what a Secret holds.
+# Request only metadata, so that the contents of a Secret never leave the API server.
 METADATA = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
 RETRIES = 12
 RETRY_STATUSES = {409, 429, 500, 502, 503, 504}
@@ -61,7 +61,7 @@ RETRY_STATUSES = {409, 429, 500, 502, 503, 504}
 
 @dataclass(frozen=True)
 class EncryptionReading:
-    """The encryption configuration of a node, or why it is unknown."""
+    """A node's encryption configuration, or why it could not be read."""
 
     node: str
     text: str = field(default="", repr=False)
@@ -80,7 +80,7 @@ class EncryptionReading:
 
 
 def read_encryption(cluster: Cluster, api: Api) -> dict[str, EncryptionReading]:
-    """Read the configuration of every control-plane node, and what its API server has loaded."""
+    """Read every control-plane node's configuration, and which one its API server has loaded."""
 
     def read(node: Node) -> EncryptionReading:
         with connect(node) as connection:
@@ -88,7 +88,7 @@ def read_encryption(cluster: Cluster, api: Api) -> dict[str, EncryptionReading]:
             try:
                 configuration = parse_encryption(text)
             except ValueError as error:
-                hint = "It was edited by hand."
+                hint = "The file was edited manually."
                 return EncryptionReading(node.name, text, error=f"{ENCRYPTION}: {error}", hint=hint)
             with connection.tunnel(6443) as (host, port):
                 try:
@@ -98,12 +98,12 @@ def read_encryption(cluster: Cluster, api: Api) -> dict[str, EncryptionReading]:
         loaded = LOADED.search(metrics)
         return EncryptionReading(node.name, text, configuration, loaded[1] if loaded else "")
 
-    answers = fan_out(cluster.control_plane, read, deadline=4 * READ_TIMEOUT)
+    results = fan_out(cluster.control_plane, read, deadline=4 * READ_TIMEOUT)
     return {
-        name: EncryptionReading(name, error=answer.message, hint=answer.hint)
-        if isinstance(answer, CpkitError)
-        else answer
-        for name, answer in answers.items()
+        name: EncryptionReading(name, error=result.message, hint=result.hint)
+        if isinstance(result, CpkitError)
+        else result
+        for name, result in results.items()
     }
 
 
@@ -112,29 +112,29 @@ class Rows(Protocol):
 
 
 def count_by_key(member: Rows, resources: Iterable[str], revision: int) -> dict[str, dict[str, int]]:
-    """Resource -> key -> number of objects that etcd holds under it, from the raw values."""
-    found = {}
+    """Count the objects in etcd by resource and encryption key, from their raw values."""
+    counts = {}
     for resource in resources:
         start = resource_prefix(resource)
         end, count = range_end(start), Counter[str]()
         while page := member.rows(start, end, revision=revision, limit=PAGE):
             count.update(encrypted_with(row.value) for row in page)
             start = page[-1].key + b"\0"
-        found[resource] = dict(count)
-    return found
+        counts[resource] = dict(count)
+    return counts
 
 
 def encrypted_with(value: bytes) -> str:
-    """The key that a raw value is encrypted with, as `key1`, or `aescbc:key1` of another provider."""
-    found = ENCRYPTED.match(value)
-    if not found:
+    """Return the key that encrypts a raw value, such as `key1`, or `aescbc:key1` for another provider."""
+    match = ENCRYPTED.match(value)
+    if not match:
         return PLAIN
-    provider, name = found[1].decode(), found[2].decode("utf-8", "replace")
+    provider, name = match[1].decode(), match[2].decode("utf-8", "replace")
     return name if provider == PROVIDER else f"{provider}:{name}"
 
 
 def count_objects(cluster: Cluster, resources: tuple[str, ...]) -> dict[str, dict[str, int]]:
-    """Count the objects by key, at one revision that a quorum agrees on, on the first member that can."""
+    """Count the objects by encryption key at one committed revision, using the first member that responds."""
 
     def count(node: Node) -> dict[str, dict[str, int]]:
         with etcd.open_member(node, timeout=30.0) as client:
@@ -144,13 +144,13 @@ def count_objects(cluster: Cluster, resources: tuple[str, ...]) -> dict[str, dic
 
 
 def rewrite_objects(api: Api, resources: Iterable[str], listener: Listener) -> float:
-    """Have the API server read every object and write it back, with the first key of its file. Returns objects/s."""
+    """Re-encrypt every object with the current key by writing it back unchanged; return objects per second."""
     paths = []
     for resource in resources:
-        for each in api.items(f"/api/v1/{resource}", accept=METADATA_LIST):
-            namespace = each["metadata"].get("namespace")
-            folder = f"/api/v1/namespaces/{namespace}" if namespace else "/api/v1"
-            paths.append(f"{folder}/{resource}/{each['metadata']['name']}")
+        for item in api.items(f"/api/v1/{resource}", accept=METADATA_LIST):
+            namespace = item["metadata"].get("namespace")
+            prefix = f"/api/v1/namespaces/{namespace}" if namespace else "/api/v1"
+            paths.append(f"{prefix}/{resource}/{item['metadata']['name']}")
     began, rate = time.monotonic(), 0.0
     with ThreadPoolExecutor(CONNECTIONS) as pool:
         for number, _ in enumerate(pool.map(lambda path: rewrite_object(api, path), paths), 1):
@@ -161,7 +161,7 @@ def rewrite_objects(api: Api, resources: Iterable[str], listener: Listener) -> f
 
 
 def rewrite_object(api: Api, path: str) -> None:
-    """Write an object back as it is. Conflicts and an API that is away for a moment are retried."""
+    """Write an object back unchanged. Conflicts and brief API outages are retried."""
     for attempt in range(RETRIES):
         try:
             api.request("PATCH", path, {}, accept=METADATA)
@@ -170,10 +170,10 @@ def rewrite_object(api: Api, path: str) -> None:
             if final or attempt == RETRIES - 1:
                 error.hint = f"Both keys are in place, so nothing is lost. {RUN_AGAIN}"
                 if isinstance(error, ApiError):
-                    *folder, resource, name = path.removeprefix("/api/v1/").split("/")
-                    place = f" in the namespace {folder[-1]}" if folder else ""
-                    error.message = f"{resource}/{name}{place} cannot be written again: {error.reason}"
-                    error.hint = f"Have what refuses it allow an update that changes nothing.\n  {error.hint}"
+                    *scope, resource, name = path.removeprefix("/api/v1/").split("/")
+                    place = f" in the namespace {scope[-1]}" if scope else ""
+                    error.message = f"cannot re-encrypt {resource}/{name}{place}: {error.reason}"
+                    error.hint = f"Make the webhook or policy that rejects it allow a no-op update.\n  {error.hint}"
                 raise
             time.sleep(min(0.05 * 2**attempt, 2.0))
         else:
@@ -182,7 +182,7 @@ def rewrite_object(api: Api, path: str) -> None:
 
 @dataclass(frozen=True)
 class EncryptionStatus:
-    """What every node has, and what etcd holds under which key; `counted` says why that is unknown."""
+    """Every node's configuration, and the object counts by key. `counted` is the error if counting failed."""
 
     readings: Mapping[str, EncryptionReading]
     stored: Mapping[str, Mapping[str, int]]
@@ -191,7 +191,7 @@ class EncryptionStatus:
 
 def encryption_status(cluster: Cluster) -> EncryptionStatus:
     readings = read_encryption(cluster, admin_api(cluster))
-    resources = next((each.configuration.resources for each in readings.values() if each.configuration), ())
+    resources = next((node.configuration.resources for node in readings.values() if node.configuration), ())
     try:
         return EncryptionStatus(readings, count_objects(cluster, resources))
     except CpkitError as error:
@@ -221,17 +221,17 @@ class EncryptionResult:
 def rotate_encryption_key(
     cluster: Cluster, options: EncryptionOptions, listener: Listener, *, confirm: Confirm
 ) -> EncryptionResult:
-    """Add a new key, encrypt everything with it, take a backup, and drop the old key."""
+    """Add a new key, re-encrypt everything with it, take a backup, and drop the old key."""
     ansible.program()
     for flag in {"etcd-prefix", "etcd-servers-overrides"} & cluster.spec.kube_apiserver_extra_args.keys():
-        hint = "Only objects below /registry in the cluster's own etcd can be verified. Nothing was changed."
-        raise Refused(f"the API servers are started with {flag}", hint=hint)
+        hint = "cpkit can verify only objects under /registry in the cluster's own etcd. Nothing was changed."
+        raise Refused(f"cannot rotate the encryption key: the API servers run with --{flag}", hint=hint)
     api = admin_api(cluster)
     earlier = unfinished_target(cluster.name, OPERATION)
     plan = plan_key_rotation(_read_configurations(cluster, api), str(earlier["key"]) if earlier else "")
     if not (options.no_backup or options.store or options.dry_run):
         raise Refused(
-            "existing backups need the old key, and there is no store for a new one",
+            "existing backups depend on the old key, and no backup location is configured for a new backup",
             hint="Set backup_store and backup_recipients in the inventory, or pass --store STORE, or --no-backup.",
         )
     done, began = EncryptionResult(plan), time.monotonic()
@@ -243,7 +243,7 @@ def rotate_encryption_key(
         rotation.change_keys(plays, "add")
         rotation.change_keys(plays, "promote")
         rotation.rewrite(plays)
-    # An earlier run took it, if it has begun to drop the old key. It is a run of its own.
+    # Skip the backup if an earlier run began dropping the old key, because that run took it. A backup is its own run.
     if not (options.no_backup or rotation.is_dropping(_read_configurations(cluster, api).values())):
         taken = take_backup(cluster, BackupOptions(options.store, options.encrypt_with), listener)
         done.backup = taken.manifest.name
@@ -261,7 +261,7 @@ def format_key_plan(cluster: str, plan: KeyRotation) -> str:
         [
             f"{cluster}: {head}: {old} → {plan.new.name}",
             "  1. add the new key on every node, then encrypt with it; API servers reload it without a restart",
-            "     (they look for changes once a minute, so this takes up to three minutes)",
+            "     (they check for changes once a minute, so this takes up to three minutes)",
             "  2. rewrite every encrypted object, and verify the raw values in etcd",
             "  3. take a new backup, then drop the old key from every node",
         ]
@@ -278,17 +278,17 @@ class EncryptionRotation:
 
     @contextmanager
     def locked_run(self) -> Iterator[Plays]:
-        """Open a run, watch the API, and hold the cluster's lock."""
+        """Open a run, monitor the API, and hold the cluster lock."""
         with open_change(self.cluster, OPERATION, self.listener) as plays:
-            with monitored(plays, monitor_api(self.cluster)) as seen, plays.locked("control_plane"):
+            with monitored(plays, monitor_api(self.cluster)) as monitor, plays.locked("control_plane"):
                 plays.run.write("target", key=self.plan.new.name)
                 yield plays
             plays.run.report(key=self.plan.new.name, written=self.done.written, rate=round(self.done.rate))
-            self.done.availability.append(seen.availability)
-            self.done.failed += seen.seen.failed if seen.seen else 0
+            self.done.availability.append(monitor.availability)
+            self.done.failed += monitor.seen.failed if monitor.seen else 0
 
     def change_keys(self, plays: Plays, stage: str) -> None:
-        """Write the keys of a stage on one node after the other, and wait until every API server has loaded them."""
+        """Write a stage's keys to one node at a time, and wait until every API server has loaded them."""
         nodes = _read_configurations(self.cluster, self.api)
         refuse_other_keys(self.plan, nodes)
         first = next(iter(nodes.values()))
@@ -298,18 +298,18 @@ class EncryptionRotation:
             variables = {"encryption_keys_descriptor": descriptor}
             step = Pass(STAGE_TITLES[stage], PLAYBOOK, stage_done(self.plan, stage), variables)
             run_passes(inheriting, [step], halt)
-        if halt.asked:  # during the last node
-            raise Interrupted("stopped, as you asked", hint=RUN_AGAIN)
+        if halt.asked:  # requested during the last node's turn
+            raise Interrupted("stopped at your request", hint=RUN_AGAIN)
         with plays.step(f"{STAGE_TITLES[stage]}: wait for every API server"):
             self._wait_until_loaded(stage)
 
     def rewrite(self, plays: Plays) -> None:
-        """Rewrite all objects, and verify in etcd that none is left under another key."""
+        """Rewrite all objects, and verify in etcd that none still uses another key."""
         nodes = _read_configurations(self.cluster, self.api).values()
         resources = next(iter(nodes)).resources
         stale = self._count_stale(resources)
         if stale and self.is_dropping(nodes):
-            hint = "Add the old key as the second one on every node by hand. Nothing else was changed."
+            hint = "Manually add the old key as the second key on every node. Nothing else was changed."
             raise Refused(f"{stale} objects need a key that is missing on some nodes", hint=hint)
         if stale:
             with plays.step("Rewrite every encrypted object"):
@@ -317,7 +317,7 @@ class EncryptionRotation:
                 self.done.written = stale
         with plays.step("Verify the raw values in etcd"):
             if left := self._count_stale(resources):
-                raise CpkitError(f"{left} objects are still under another key", hint=RUN_AGAIN)
+                raise CpkitError(f"{left} objects are still not encrypted with the new key", hint=RUN_AGAIN)
 
     def _count_stale(self, resources: tuple[str, ...]) -> int:
         self.done.stored = count_objects(self.cluster, resources)
@@ -325,15 +325,15 @@ class EncryptionRotation:
         return sum(number for names in self.done.stored.values() for name, number in names.items() if name != new)
 
     def _wait_until_loaded(self, stage: str) -> None:
-        def loaded(seen: EncryptionReading) -> bool:
-            names = seen.configuration.names if seen.configuration else ()
-            return seen.in_use and self.plan.done(stage, names)
+        def loaded(reading: EncryptionReading) -> bool:
+            names = reading.configuration.names if reading.configuration else ()
+            return reading.in_use and self.plan.done(stage, names)
 
         def all_loaded(readings: Collection[EncryptionReading]) -> bool:
-            ready = [each for each in readings if loaded(each)]
-            self.listener.status(f"{len(ready)} of {len(readings)} API servers have loaded it")
-            same = len({each.digest for each in ready}) == 1
-            dropping = self.is_dropping(each.configuration for each in ready if each.configuration)
+            ready = [reading for reading in readings if loaded(reading)]
+            self.listener.status(f"{len(ready)} of {len(readings)} API servers have loaded the configuration")
+            same = len({reading.digest for reading in ready}) == 1
+            dropping = self.is_dropping(reading.configuration for reading in ready if reading.configuration)
             return len(ready) == len(readings) and (same or stage != "promote" or dropping)
 
         readings = wait_for(
@@ -343,33 +343,35 @@ class EncryptionRotation:
             pause=POLL_INTERVAL,
         )
         if not all_loaded(readings):
-            late = next((each for each in readings if not loaded(each)), None)
-            what = late.error or "its API server has not loaded the new file" if late else "the files differ"
+            late = next((reading for reading in readings if not loaded(reading)), None)
+            problem = "the encryption configuration differs between nodes"
+            if late:
+                problem = late.error or "the API server has not loaded the new encryption configuration"
             hint = f"See: journalctl -u kube-apiserver. No key was dropped. {RUN_AGAIN}"
-            raise Unreachable(what, node=late.node if late else "", hint=hint)
+            raise Unreachable(problem, node=late.node if late else "", hint=hint)
 
     def is_dropping(self, nodes: Iterable[Configuration]) -> bool:
-        """Whether an earlier run has verified everything and begun to drop the old key."""
-        return any(self.plan.done("drop", each.names) for each in nodes)
+        """Return whether an earlier run verified everything and began dropping the old key."""
+        return any(self.plan.done("drop", node.names) for node in nodes)
 
 
 def _read_configurations(cluster: Cluster, api: Api) -> dict[str, Configuration]:
-    """The configurations of all nodes. A node that does not answer is tried again for a while."""
+    """Return every node's configuration. Unreachable nodes are retried for a while."""
 
     def unread(readings: Mapping[str, EncryptionReading]) -> EncryptionReading | None:
-        return next((each for each in readings.values() if each.configuration is None), None)
+        return next((reading for reading in readings.values() if reading.configuration is None), None)
 
     readings = wait_for(
         lambda: read_encryption(cluster, api),
-        lambda seen: not (failed := unread(seen)) or bool(failed.text),
+        lambda readings: not (failed := unread(readings)) or bool(failed.text),
         timeout=SLOW_NODE_TIMEOUT,
         pause=POLL_INTERVAL,
     )
     if failed := unread(readings):
         kind = Refused if failed.text else Unreachable
-        hint = f"{failed.hint}\n  The configuration of every node must be known before a key is changed."
+        hint = f"{failed.hint}\n  cpkit must read the configuration on every node before it changes a key."
         raise kind(failed.error, node=failed.node, hint=hint)
-    return {name: each.configuration for name, each in readings.items() if each.configuration}
+    return {name: reading.configuration for name, reading in readings.items() if reading.configuration}
 
 
 def stage_done(plan: KeyRotation, stage: str) -> Callable[[Snapshot, str], bool]:
@@ -379,7 +381,7 @@ def stage_done(plan: KeyRotation, stage: str) -> Callable[[Snapshot, str], bool]
         host = snapshot.nodes[node].host
         keys = {path.partition("#")[2]: key for path, key in (host.keys if host else {}).items() if "#" in path}
         known = plan.new.name not in keys or keys[plan.new.name].fingerprint == plan.new.fingerprint
-        # The copy that a killed run left behind would hold the old key.
+        # A rollback copy left by a killed run would still contain the old key.
         leftover = stage == "drop" and host is not None and host.kept_encryption
         return (
             known and not leftover and plan.done(stage, [name for name, key in keys.items() if key.fingerprint in ours])

@@ -44,6 +44,6 @@ def test_the_reason_of_the_api_and_the_object_are_named(tmp_path: Path, monkeypa
 
         refused = wait_for(lambda: refusal("sealed"), bool, timeout=30)  # policies apply after a moment
         assert refused is not None
-        assert "secrets/sealed in the namespace default cannot be written again: " in refused.message
+        assert "cannot re-encrypt secrets/sealed in the namespace default: " in refused.message
         assert "sealed Secrets stay as they are" in refused.message
         assert refusal("open") is None

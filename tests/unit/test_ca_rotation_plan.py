@@ -272,10 +272,10 @@ def test_a_new_rotation_begins_when_nodes_agree_and_none_is_in_progress() -> Non
 
 
 def test_no_rotation_begins_while_a_nodes_cas_are_unknown() -> None:
-    with pytest.raises(Unreachable, match="cp2: its CAs are unknown"):
+    with pytest.raises(Unreachable, match="cp2: cannot read the node's CAs"):
         plan_ca_rotation(snapshot_with(unreachable("cp2")), CA_NAMES)
     snapshot = snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False)
-    with pytest.raises(Unreachable, match="cp3: its CAs are unknown: late"):
+    with pytest.raises(Unreachable, match="cp3: cannot read the node's CAs: late"):
         plan_ca_rotation(with_host(snapshot, "cp3", missing={"rotation": "late"}), CA_NAMES)
 
 
@@ -291,7 +291,7 @@ def test_a_partly_read_node_is_neither_done_nor_touched(missing: str) -> None:
 
 def test_nodes_with_different_cas_or_without_a_ca_key_are_refused_by_name() -> None:
     differ = snapshot_at({"cp1": 0, "cp2": 0, "cp3": 3}, ("etcd",), in_progress=False)
-    with pytest.raises(Refused, match="cp3 and cp1 differ in the etcd CA"):
+    with pytest.raises(Refused, match="the etcd CA differs between cp3 and cp1"):
         plan_ca_rotation(differ, ("cluster",))
     snapshot = snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False)
     facts = snapshot.nodes["cp1"]
@@ -396,7 +396,7 @@ def test_each_client_with_an_old_certificate_is_listed_once_with_its_last_use() 
 def test_the_old_ca_stays_trusted_while_a_node_outside_the_inventory_needs_it() -> None:
     admin = OldClient("kubernetes-admin", "10.9.9.9", 10.0)
     refuse_old_kubelets([admin, OldClient("system:node:wk1", "10.0.0.41", 5.0)], ["wk1"])
-    with pytest.raises(Refused, match="w3 may be cut off"):
+    with pytest.raises(Refused, match="w3 may lose API access"):
         refuse_old_kubelets([admin, OldClient("system:node:w3", "10.0.0.53", 5.0)], ["wk1"])
 
 

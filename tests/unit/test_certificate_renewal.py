@@ -370,7 +370,7 @@ def test_an_unreachable_node_is_planned_once_it_answers(cluster: Cluster, instal
 
 @pytest.mark.usefixtures("empty_state")
 def test_an_unreachable_node_does_not_count_as_up_to_date(cluster: Cluster, installed: dict[str, Files]) -> None:
-    with pytest.raises(Unreachable, match="cp2: its certificates are unknown: no answer"):
+    with pytest.raises(Unreachable, match="cp2: cannot read the node's certificates: no answer"):
         plan_rotation(cluster, snapshot_of(cluster, installed, unreachable=("cp2",)), RotateCertsOptions(Renewal()))
 
 
@@ -391,6 +391,6 @@ def test_an_expired_cluster_without_quorum_is_not_renewed_node_by_node(
     expired, due = snapshot_of(cluster, installed, after=400), RotateCertsOptions(Renewal())
     assert plan_rotation(cluster, expired, due).order
     silent = EtcdFacts(statuses={name: MemberStatus(error="no answer") for name in NODES[1:]})
-    with pytest.raises(Refused, match="1 of 3 etcd members answer") as refused:
+    with pytest.raises(Refused, match="1 of 3 etcd members are reachable") as refused:
         plan_rotation(cluster, replace(expired, etcd=silent), due)
     assert "--recover-expired" in refused.value.hint

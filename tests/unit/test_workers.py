@@ -73,7 +73,7 @@ def test_a_node_is_drained_as_long_as_its_kubelet_can_terminate_pods():
 
 def test_a_ca_is_not_replaced_while_a_worker_would_not_get_the_new_one() -> None:
     snapshot = snapshot_with(unreachable("wk1"))
-    with pytest.raises(Unreachable, match="would not get the new CA") as raised:
+    with pytest.raises(Unreachable, match="would miss the new CA") as raised:
         plan_ca_rotation(snapshot, ("cluster",))
     assert "cpkit node remove wk1" in raised.value.hint
     assert plan_ca_rotation(snapshot, ("etcd",)).names == ("etcd",)
