@@ -1,25 +1,26 @@
-# make demo   a lab with a running cluster of five Nodes, from nothing
-# make test   what is checked before anything lands: lint, unit, contract, and one cluster taken through every command
-# make test-due MINUTES=50   the long test units that passed longest ago and fit in that time, on a clean copy of HEAD;
-#                            records their passes in tests/passed.json. UNITS="a b" runs those, LIST=1 shows what is overdue
-# make test-long   all long units at once, on the working tree; takes hours and records nothing
-# make conformance   Kubernetes' own conformance suite and its tests of NetworkPolicy, against the lab of make demo;
-#                    writes docs/conformance.md. make certification: one spec at a time, for hours
-# make bench  what docs/benchmarks.md shows; `python -m bench --help` has parts of it
-# make versions   which versions are newer than those in cpkit/versions.yml; needs Go
-# make pictures   draws docs/health.svg again
-# make generate   regenerate role defaults, argument specs, the example inventory, and the pages in docs/reference
-# make docs   build the documentation site in dist/site
-# make clean  take the labs down and remove what make built
+# make demo           Create a lab and bootstrap a five-node cluster in it.
+# make test           Run lint, the unit and contract tests, and one cluster through every command. Run before pushing.
+# make test-due MINUTES=50
+#                     Run the most overdue long units that fit in that time, on a clean copy of HEAD, and record their
+#                     passes in tests/passed.json. UNITS="a b" selects units, and LIST=1 lists what is overdue.
+# make test-long      Run all long units on the working tree. This takes hours and records nothing.
+# make conformance    Run the Kubernetes conformance and NetworkPolicy tests in the demo lab; writes docs/conformance.md.
+# make certification  Run the conformance suite one spec at a time, which takes hours.
+# make bench          Run the benchmarks for docs/benchmarks.md. To run only some, see `python -m bench --help`.
+# make versions       List upstream versions that are newer than those in cpkit/versions.yml. Needs Go.
+# make pictures       Redraw docs/health.svg.
+# make generate       Regenerate role defaults, argument specs, the example inventory, and the pages in docs/reference.
+# make docs           Build the documentation site in dist/site.
+# make clean          Delete the labs and everything that make built.
 
-# The first that runs and is new enough: a version manager's shim may be on PATH and name an interpreter that is not there.
-PYTHON ?= $(shell for each in python3.13 python3.12 python3.11 python3; do \
-	$$each -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$each && break; done)
+# Use the first Python that runs and is new enough. A version manager's shim on PATH may point to a missing interpreter.
+PYTHON ?= $(shell for python in python3.13 python3.12 python3.11 python3; do \
+	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$python && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 LAB := lab
 export PATH := $(CURDIR)/$(BIN):$(PATH)
-# Where it is set, every call of cpkit compiles cpkit anew.
+# If this is set, Python recompiles cpkit on every run.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test lint unit contract molecule e2e conformance certification bench clean setup test-due test-long system artifacts upgrade-artifacts etcd-stubs versions pictures
@@ -36,7 +37,7 @@ $(VENV)/.installed: pyproject.toml
 	$(BIN)/python -m pip install --quiet --editable '.[lab,operator,s3]' --group dev
 	@touch $@
 
-# The default version; the tests of upgrades need the newest as well.
+# Fetch the default version, and the newest one for the upgrade tests.
 artifacts: setup
 	$(BIN)/cpkit artifacts fetch
 
@@ -58,7 +59,7 @@ lint: $(VENV)/.installed
 	$(BIN)/yamllint --strict .
 	ANSIBLE_CONFIG=playbooks/ansible.cfg $(BIN)/ansible-lint --offline
 
-# Much of these is waiting, so they go side by side; a lab has the machine for itself.
+# These tests mostly wait, so they run in parallel. Lab tests get the machine to themselves.
 SIDE_BY_SIDE := -n 2 --dist loadfile
 
 unit: setup
@@ -90,7 +91,7 @@ conformance: demo
 certification: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write --at-once 1 --minutes 360 --keep dist/certification
 
-# Stubs of 1.62 are the last that run with every protobuf from 4.25 on; it needs a Python before 3.13.
+# grpcio-tools 1.62 is the last whose stubs work with every protobuf from 4.25 on. It needs Python older than 3.13.
 etcd-stubs:
 	$(PYTHON) -m venv .venv/stubs
 	.venv/stubs/bin/python -m pip install --quiet grpcio-tools==1.62.3 'setuptools<80'
