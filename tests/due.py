@@ -32,7 +32,7 @@ class Pass:
     commit: str
     date: str
     seconds: int
-    count: int  # of all its passes; kill loops rotate their kill points by it
+    count: int  # total passes; kill loops use it to rotate their kill points
 
 
 @dataclass(frozen=True)

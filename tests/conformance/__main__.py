@@ -1,4 +1,4 @@
-"""`python -m tests.conformance LAB`: run Kubernetes' own conformance suite against a lab's cluster."""
+"""`python -m tests.conformance LAB`: run the upstream Kubernetes conformance suite against a lab's cluster."""
 
 import argparse
 import hashlib
@@ -41,17 +41,17 @@ PACKAGES = (
     *("bind9-dnsutils", "iperf", "nginx-light"),
 )
 STAGES = ("agnhost", "busybox", "etcd", "glibc-dns-testing", "nautilus", "nginx", "nonewprivs", "sample-apiserver")
-PULLED = "kitten"  # one spec has this image pulled, whatever the node has
+PULLED = "kitten"  # one spec always pulls this image, even if the node has it
 SUITES = {"conformance": r"\[Conformance\]", "NetworkPolicy": r"\[Feature:NetworkPolicy\]"}
-# It needs SCTP in the kernel, which a lab has from its host.
+# This needs SCTP support in the kernel, which a lab shares with its host.
 LEFT_OUT = r"\[Feature:SCTPConnectivity\]"
-NOT_WANTED = ("skipped", "pending")  # all that a report says of specs that were not asked for
-PROCESSES = 8  # most of a spec is waiting
+NOT_WANTED = ("skipped", "pending")  # the report's statuses for specs that were not selected
+PROCESSES = 8  # specs spend most of their time waiting
 
 
 @dataclass(frozen=True)
 class Spec:
-    """A spec that ran; without a failure it passed."""
+    """A spec that ran. It passed if it has no failure."""
 
     name: str
     seconds: float
@@ -61,7 +61,7 @@ class Spec:
 def main() -> None:
     """Run the suite; exit with 1 if a spec did not pass."""
     options = _options()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the suite ends then, too
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also stops the suite
     try:
         cluster = load_inventory(options.lab)
         view = TextView()
@@ -100,7 +100,7 @@ def _options() -> argparse.Namespace:
 
 
 def build_images(suite: Entry, cluster: Cluster) -> Path:
-    """Build the images that the specs use, under the names they use; return one archive of them all."""
+    """Build the images that the specs use, tagged as they expect, and return a single archive of them."""
     programs = {binary.name: binary.path for binary in suite.binaries}
     etcd = fetch(Target(ETCD, cluster.spec.etcd, host_arch())).binaries[0]
     recipe = hashlib.sha256(CONTAINERFILE.read_bytes() + repr(PACKAGES).encode()).hexdigest()[:12]
@@ -127,7 +127,7 @@ def build_images(suite: Entry, cluster: Cluster) -> Path:
 
 
 def image_names(suite: Entry, stage: str) -> list[str]:
-    """The names by which specs use an image."""
+    """Return the names under which specs refer to an image."""
     return [name for name in _all_images(suite.directory / "e2e.test") if f"/{stage}:" in name]
 
 
@@ -138,7 +138,7 @@ def _all_images(program: Path) -> list[str]:
 
 @contextmanager
 def registry_for(suite: Entry, cluster: Cluster) -> Iterator[None]:
-    """Have a registry in the lab stand in for that of the image which is always pulled."""
+    """Run a registry in the lab as a stand-in for the one that serves the always-pulled image."""
     lab, nodes = Lab(cluster.name), cluster.workers or cluster.control_plane
     (name,) = image_names(suite, PULLED)
     host, _, path = name.partition("/")
@@ -169,7 +169,7 @@ def _save(engine: Engine, names: Iterable[str], archive: Path) -> None:
 
 
 def run(suite: Entry, cluster: Cluster, options: argparse.Namespace) -> tuple[Spec, ...]:
-    """Run the specs, those that need the cluster for themselves at the end, one after the other."""
+    """Run the specs. Serial specs run last, one at a time."""
     programs = {binary.name: str(binary.path) for binary in suite.binaries}
     kubernetes = fetch(Target(KUBERNETES, cluster.spec.kubernetes, host_arch()))
     kubectl = next(binary.path for binary in kubernetes.binaries if binary.name == "kubectl")
@@ -194,7 +194,7 @@ def run(suite: Entry, cluster: Cluster, options: argparse.Namespace) -> tuple[Sp
 
 
 def _run_until_interrupted(command: Sequence[str], log: Path) -> None:
-    """Run the suite; after Ctrl-C, wait until its processes have deleted what they made."""
+    """Run the suite. After Ctrl-C, wait until its processes have cleaned up."""
     with (
         subprocess.Popen(["tee", log], stdin=subprocess.PIPE, process_group=0) as tee,
         subprocess.Popen(command, stdout=tee.stdin, stderr=subprocess.STDOUT, process_group=0) as suite,
@@ -208,7 +208,7 @@ def _run_until_interrupted(command: Sequence[str], log: Path) -> None:
 
 
 def read_report(path: Path) -> tuple[Spec, ...]:
-    """Read the specs that were asked for from a JUnit report; one that skips itself has not passed."""
+    """Read the selected specs from a JUnit report. A spec that skips itself has not passed."""
     return tuple(
         Spec(_name(case), float(case.attrib["time"]), _failure(case))
         for case in ElementTree.parse(path).iter("testcase")  # noqa: S314 - written by the suite a moment ago
@@ -217,19 +217,19 @@ def read_report(path: Path) -> tuple[Spec, ...]:
 
 
 def _name(case: ElementTree.Element) -> str:
-    """A spec's name without its labels, which say the same again."""
+    """Return a spec's name without its redundant labels."""
     return case.attrib["name"].removeprefix("[It] ").rpartition(" [")[0]
 
 
 def _failure(case: ElementTree.Element) -> str:
-    found = next((part for kind in ("failure", "error", "skipped") for part in case.iter(kind)), None)
-    if found is None:
+    failure = next((part for kind in ("failure", "error", "skipped") for part in case.iter(kind)), None)
+    if failure is None:
         return ""
-    return " ".join(found.attrib.get("message", "").split()) or case.attrib["status"]
+    return " ".join(failure.attrib.get("message", "").split()) or case.attrib["status"]
 
 
 def format_row(specs: Sequence[Spec], cluster: Cluster, options: argparse.Namespace, seconds: float) -> str:
-    """A run as a row of the page's table."""
+    """Format a run as a row of the results table."""
     failed, nodes = sum(bool(spec.failure) for spec in specs), f"{len(cluster.control_plane)} + {len(cluster.workers)}"
     what = (options.suite, options.at_once, cluster.spec.kubernetes, nodes)
     result = (len(specs), len(specs) - failed, failed, f"{seconds / 60:.0f}", f"{datetime.now(UTC):%Y-%m-%d}")
@@ -237,7 +237,7 @@ def format_row(specs: Sequence[Spec], cluster: Cluster, options: argparse.Namesp
 
 
 def with_row(page: str, row: str) -> str:
-    """The page, whose table is its end, with a row in the place of the last run of its kind."""
+    """Return the page with a row that replaces the last run of its kind. The table is at the end of the page."""
     kind = "|".join(row.split("|")[:3]) + "|"
     return "\n".join([*(line for line in page.splitlines() if not line.startswith(kind)), row, ""])
 

@@ -30,7 +30,7 @@ class Result:
 
     @property
     def problem(self) -> str:
-        """The reason of a failure, or ""."""
+        """The failure message, or an empty string."""
         return str(self.values["msg"]) if self.values.get("failed") else ""
 
 
@@ -43,7 +43,7 @@ def run_module(
     constants: dict[str, Any] | None = None,
     path: str = "",
 ) -> Result:
-    """Run a module; `constants` replaces those in it and in what it imports."""
+    """Run a module. `constants` overrides constants in the module and in what it imports."""
     parameters = {**arguments, "_ansible_check_mode": check, "_ansible_diff": diff}
     read_end, write_end = os.pipe()
     child = os.fork()  # Ansible's imports are slow, so the child inherits them

@@ -22,10 +22,10 @@ class Site:
     """The files that are served, the downloads to cut short, and the requests so far."""
 
     files: dict[str, bytes] = field(default_factory=dict)
-    cut_after: dict[str, list[int]] = field(default_factory=dict)  # bytes sent for each request, then whole files
+    cut_after: dict[str, list[int]] = field(default_factory=dict)  # bytes at which to cut the next downloads
     faults: dict[str, list[int | str]] = field(default_factory=dict)  # a status, RESET or HANG for the next requests
     fault_headers: dict[str, str] = field(default_factory=dict)
-    token: str = ""  # required for everything but /token, as by a registry
+    token: str = ""  # required for everything but /token, as in a registry
     requests: Counter[str] = field(default_factory=Counter)
     ranges: list[str] = field(default_factory=list)
     url: str = ""
@@ -52,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def refused(self, request: str) -> bool:
-        """Count a request, and answer it if a fault is due or the token is missing."""
+        """Count a request, and fail it if a fault is due or the token is missing."""
         self.site.requests[request] += 1
         fault = self.site.faults[request].pop(0) if self.site.faults.get(request) else None
         if fault == RESET:

@@ -1,4 +1,4 @@
-"""Run commands of the command line in this process."""
+"""Run CLI commands in this process."""
 
 from typer import Typer
 from typer.testing import CliRunner, Result

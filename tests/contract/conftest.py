@@ -9,7 +9,7 @@ import pytest
 
 from cpkit.paths import ansible_root
 
-# Ansible reads its settings once, when it is first imported, which some tests do by themselves.
+# Ansible reads its settings only on its first import, and some tests import it directly.
 os.environ["ANSIBLE_CONFIG"] = str(ansible_root() / "playbooks" / "ansible.cfg")
 os.environ["ANSIBLE_INVENTORY_UNPARSED_FAILED"] = "true"
 
@@ -20,13 +20,13 @@ from tests.contract.sshd import Sshd, home_of, sshd, use_home
 
 @pytest.fixture(scope="session", autouse=True)
 def _ctrl_c() -> None:
-    """Have programs stop at SIGINT, which a shell's background jobs ignore."""
+    """Restore the SIGINT handler, because a shell's background jobs ignore the signal."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture
 def narrow_umask() -> Iterator[None]:
-    """Have root's umask as hardened machines do."""
+    """Use the strict umask of a hardened host."""
     before = os.umask(0o077)
     yield
     os.umask(before)
@@ -49,7 +49,7 @@ def client(member: EtcdMember) -> Iterator[MemberClient]:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
-    """An SFTP server; below its root is a home directory with the settings to reach it."""
+    """An SFTP server. Its root contains a home directory with the SSH settings to reach it."""
     with sshd(tmp_path_factory.mktemp("sshd"), more="Subsystem sftp internal-sftp\n") as server:
         home_of(server)
         yield server
@@ -66,7 +66,7 @@ def empty_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Set an empty state directory and no default inventory; return cpkit's part of the former."""
+    """Use an empty state directory and no default inventory; return cpkit's directory within it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("CPKIT_INVENTORY", raising=False)
     return tmp_path / "cpkit"

@@ -43,9 +43,9 @@ class Cluster:
 def binaries() -> dict[str, Binary]:
     table = version_table()
     row = table.minors[table.default]
-    found = cached(row.kubernetes, row.etcd)
-    assert found is not None, "fetch them first: cpkit artifacts fetch"
-    return found
+    binaries = cached(row.kubernetes, row.etcd)
+    assert binaries is not None, "fetch them first: cpkit artifacts fetch"
+    return binaries
 
 
 @contextmanager

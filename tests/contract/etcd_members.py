@@ -22,7 +22,7 @@ from cpkit.etcd.client import EtcdError, MemberClient
 from cpkit.versions import version_table
 from tests.contract.processes import START_SECONDS, free_port
 
-UNNAMED_HOST = "127.0.0.9"  # members listen there as well, and their certificates do not name it
+UNNAMED_HOST = "127.0.0.9"  # members also listen here, but it is not among their SANs
 
 
 @dataclass(frozen=True)
@@ -83,9 +83,9 @@ class EtcdMember:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Freeze the member with SIGSTOP: its socket still accepts connections, but nothing answers."""
+        """Freeze the member with SIGSTOP: its socket still accepts connections, but it never responds."""
         os.kill(self.process.pid, signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)  # its threads stop one after the other
+        os.waitpid(self.process.pid, os.WUNTRACED)  # wait until all of its threads have stopped
         try:
             yield
         finally:
@@ -98,14 +98,14 @@ class EtcdMember:
 
 @dataclass
 class LocalEtcd:
-    """Members that run below one directory."""
+    """etcd members that run under one directory."""
 
     binary: Path
     root: Path
     authority: Authority = field(default_factory=lambda: Authority("etcd-ca"))
     peers: dict[str, str] = field(default_factory=dict)
-    flags: dict[str, str] = field(default_factory=dict)  # additional ones, for every member
-    data: dict[str, Path] = field(default_factory=dict)  # where a member's data is, if elsewhere
+    flags: dict[str, str] = field(default_factory=dict)  # extra flags for every member
+    data: dict[str, Path] = field(default_factory=dict)  # member -> non-default data directory
     cleanup: ExitStack = field(default_factory=ExitStack)
 
     def add_peer(self, name: str, host: str = "127.0.0.1") -> str:
@@ -151,7 +151,7 @@ class LocalEtcd:
 
 @contextmanager
 def local_etcd(binary: Path, root: Path) -> Iterator[LocalEtcd]:
-    """Give members a directory, and stop them all at the end."""
+    """Provide a directory for etcd members, and stop them all on exit."""
     local = LocalEtcd(binary, root)
     with local.cleanup:
         yield local

@@ -28,7 +28,7 @@ def kubeadm_binary() -> Path:
 
 @dataclass
 class KubeadmNode:
-    """Stands in for a connection to the node: it runs commands here, with kubeadm on the PATH."""
+    """A stand-in for a connection to the node. It runs commands locally, with kubeadm on the PATH."""
 
     root: Path
     kubeadm: Path
@@ -73,7 +73,7 @@ class KubeadmNode:
         return drift.KubeadmConfig(*(drift.ConfigMap(json.dumps(text), modified) for text in (cluster, kubelet)))
 
     def install(self, **options: Any) -> None:
-        """Have kubeadm write the node's files."""
+        """Write the node's files with kubeadm."""
         init = {
             **VERSION,
             "kind": "InitConfiguration",

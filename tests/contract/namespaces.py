@@ -31,7 +31,7 @@ class Namespace:
         return subprocess.run(argv, input=stdin, text=True, stdout=subprocess.PIPE, check=True).stdout
 
     def rules(self, table: str) -> str:
-        """A table without its counters; empty if it does not exist."""
+        """Return an nftables table without counters, or an empty string if it does not exist."""
         return self.run(f"nft --stateless list table ip {table} 2>/dev/null || true")
 
     def open(self, make: Callable[[], socket.socket]) -> socket.socket:

@@ -65,7 +65,7 @@ class Handler(BaseHTTPRequestHandler):
         api.requests.append(Request(kind, position, time.monotonic()))
         failures = [(503, 0)] if api.down else api.failures[kind, position]
         status, retry_after = failures.pop(0) if failures else (200, 0)
-        with suppress(OSError):  # the controller has gone away
+        with suppress(OSError):  # the controller disconnected
             self.send_response(status)
             if retry_after:
                 self.send_header("Retry-After", str(retry_after))

@@ -15,7 +15,7 @@ _given: set[int] = set()
 
 
 def free_port() -> int:
-    """Return a port that no other test gets: below those of the kernel, and each pytest worker has its own."""
+    """Return a port that no other test gets. Each pytest worker has its own range, below the ephemeral ports."""
     first = 20_000 + 1000 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
     while True:
         port = first + secrets.randbelow(1000)
@@ -48,5 +48,5 @@ def children(pid: int) -> list[int]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the processes below one, without itself."""
-    return [each for child in children(pid) for each in (child, *descendants(child))]
+    """Return the descendants of a process."""
+    return [process for child in children(pid) for process in (child, *descendants(child))]

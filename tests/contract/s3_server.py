@@ -50,7 +50,7 @@ def s3_server(root: Path) -> Iterator[S3Server]:
     server = S3Server(root / "buckets", port, "tester", Random(0).randbytes(16).hex())
     env = os.environ | {"ROOT_ACCESS_KEY": server.access, "ROOT_SECRET_KEY": server.secret}
     log = (root / "log").open("wb")
-    # With metadata in separate files, as not every file system has extended attributes.
+    # Keep metadata in sidecar files, because not every file system has extended attributes.
     argv = [str(binary), "--port", f"127.0.0.1:{port}", "posix", "--sidecar", str(root / "meta"), str(server.root)]
     process = subprocess.Popen(argv, stdout=log, stderr=log, env=env)
     log.close()

@@ -41,8 +41,8 @@ def take_schema1_backup(
     """Write the two objects of a backup into a directory, and return its name."""
     status = client.status()
     hashed = client.hash_kv(status.revision)
-    found = {**files, "snapshot.db": b"".join(client.snapshot(timeout=60))}
-    parts = [{"name": name, "size": len(data), "sha256": digest(data)} for name, data in found.items()]
+    contents = {**files, "snapshot.db": b"".join(client.snapshot(timeout=60))}
+    parts = [{"name": name, "size": len(data), "sha256": digest(data)} for name, data in contents.items()]
     known: Json = {
         "cluster": cluster,
         "cluster_id": status.cluster,
@@ -74,7 +74,7 @@ def take_schema1_backup(
         }
     )
     inside = json.dumps(manifest, indent=2).encode()
-    stored = encrypt(archive({**found, "manifest.json": inside}), key)
+    stored = encrypt(archive({**contents, "manifest.json": inside}), key)
     name = str(Name(cluster, created, status.revision))
     path = folder / f"{name}.{'tar' if key is None else 'cpkit'}"
     kind = "none" if key is None else "passphrase" if isinstance(key, Passphrase) else "recipients"
@@ -116,7 +116,7 @@ def encrypt(data: bytes, key: EncryptWith) -> bytes:
     if key is None:
         return data
     if isinstance(key, Recipients):
-        return pyrage.encrypt(data, [pyrage.x25519.Recipient.from_str(each) for each in key.keys])
+        return pyrage.encrypt(data, [pyrage.x25519.Recipient.from_str(recipient) for recipient in key.keys])
     return encrypt_with_passphrase(data, key.text.encode())
 
 

@@ -34,7 +34,7 @@ class Sshd:
 
     @property
     def host_key(self) -> str:
-        """Its public host key, as `kind blob`."""
+        """The server's public host key, as `TYPE BLOB`."""
         return " ".join((self.root / "host.pub").read_text().split()[:2])
 
     @property
@@ -42,7 +42,7 @@ class Sshd:
         return self.root / "client"
 
     def pin(self, path: Path, name: str = "127.0.0.1") -> Path:
-        """Write a known_hosts file that holds its key."""
+        """Write a known_hosts file with the server's key."""
         with path.open("a") as file:
             file.write(f"[{name}]:{self.port} {self.host_key}\n")
         return path
@@ -66,17 +66,17 @@ class Sshd:
         return (self.root / "log").read_text()
 
     def sessions(self) -> list[int]:
-        """The processes that serve its connections."""
+        """Return the processes that serve the server's connections."""
         return descendants(self.process.pid)
 
     def commands(self, word: str) -> list[int]:
-        """Those of them that have a word in their command line, or a part of one."""
-        found = []
+        """Return the session processes whose command line contains `word`."""
+        matching = []
         for pid in self.sessions():
-            with suppress(OSError):  # it has just ended
+            with suppress(OSError):  # the process has just exited
                 if word.encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
-                    found.append(pid)
-        return found
+                    matching.append(pid)
+        return matching
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
@@ -95,7 +95,7 @@ class Sshd:
 
 @contextmanager
 def sshd(root: Path, *, prefix: tuple[str, ...] = (), more: str = "") -> Iterator[Sshd]:
-    """Run a server below `root`, through the command `prefix`; `more` is added to its configuration."""
+    """Run a server under `root`, wrapped in the command `prefix`. `more` is appended to its configuration."""
     if not SSHD.exists():
         pytest.fail(f"{SSHD} is missing; install it: apt-get install --no-install-recommends openssh-server")
     if os.geteuid() == 0:
@@ -120,7 +120,7 @@ def sshd(root: Path, *, prefix: tuple[str, ...] = (), more: str = "") -> Iterato
 
 
 def use_home(home: Path, patch: pytest.MonkeyPatch) -> None:
-    """Have ssh read its files from a home directory; by itself it goes by /etc/passwd, whatever HOME is."""
+    """Make ssh read its files from a home directory. By default it uses /etc/passwd and ignores HOME."""
     programs = home / "bin"
     programs.mkdir(parents=True, exist_ok=True)
     (home / "ssh_config").write_text(
@@ -133,7 +133,7 @@ def use_home(home: Path, patch: pytest.MonkeyPatch) -> None:
 
 
 def home_of(server: Sshd) -> Path:
-    """Make a home directory with the settings to reach a server."""
+    """Create a home directory with the SSH settings to reach a server."""
     home = server.root / "home"
     (home / ".ssh").mkdir(parents=True)
     server.pin(home / ".ssh" / "known_hosts")
@@ -158,7 +158,7 @@ PermitRootLogin yes
 
 
 def _kill(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):  # sessions end by themselves
+    with suppress(ProcessLookupError):  # the session may already have exited
         os.kill(pid, number)
 
 

@@ -1,4 +1,4 @@
-"""A proxy in front of an S3 server that refuses what other servers refuse."""
+"""A proxy in front of an S3 server that imitates the restrictions of other S3 providers."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -8,29 +8,29 @@ from threading import Thread
 from urllib.parse import parse_qs, urlsplit
 
 Headers = dict[str, str]
-Rule = Callable[[str, str, Headers, int], str]  # method, path, headers in lower case, bytes -> the code of an error
+Rule = Callable[[str, str, Headers, int], str]  # method, path, lowercase headers, body size -> error code
 ERROR = "<?xml version='1.0'?><Error><Code>{0}</Code><Message>refused by the test: {0}</Message></Error>"
 
 
 def object_lock(method: str, _path: str, headers: Headers, _size: int) -> str:
-    """As AWS does for a bucket with a default retention."""
-    told = "content-md5" in headers or any(name.startswith("x-amz-checksum-") for name in headers)
-    return "InvalidRequest" if method == "PUT" and not told else ""
+    """Require a checksum on uploads, as AWS does for a bucket with default retention."""
+    has_checksum = "content-md5" in headers or any(name.startswith("x-amz-checksum-") for name in headers)
+    return "InvalidRequest" if method == "PUT" and not has_checksum else ""
 
 
 def no_new_checksums(_method: str, _path: str, headers: Headers, _size: int) -> str:
-    """As servers from before 2025."""
+    """Reject the newer checksum headers, as servers from before 2025 do."""
     new = {"x-amz-sdk-checksum-algorithm", "x-amz-trailer"} & headers.keys()
     return "NotImplemented" if new or any(name.startswith("x-amz-checksum-") for name in headers) else ""
 
 
 def no_deletion(method: str, path: str, _headers: Headers, _size: int) -> str:
-    """As a policy without s3:DeleteObject."""
+    """Imitate a policy without s3:DeleteObject."""
     return "AccessDenied" if method == "DELETE" or "delete" in parse_qs(urlsplit(path).query, True) else ""
 
 
 def only_below(prefix: str) -> Rule:
-    """As a policy that limits s3:ListBucket by s3:prefix."""
+    """Imitate a policy that limits s3:ListBucket by s3:prefix."""
 
     def rule(method: str, path: str, _headers: Headers, _size: int) -> str:
         asked = parse_qs(urlsplit(path).query, True)
@@ -41,7 +41,7 @@ def only_below(prefix: str) -> Rule:
 
 
 def equal_parts() -> Rule:
-    """As Cloudflare R2: only the last part of an upload may have another size."""
+    """Require all parts of an upload except the last to have the same size, as Cloudflare R2 does."""
     first: dict[str, int] = {}
     smaller: set[str] = set()
 
@@ -59,25 +59,27 @@ def equal_parts() -> Rule:
 
 @contextmanager
 def strict(port: int, *rules: Rule) -> Iterator[int]:
-    """Forward to the server at this port what no rule refuses; yields the proxy's port."""
+    """Forward the requests that no rule rejects to the server on `port`; yield the proxy's port."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def answer(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            told = {name.lower(): value for name, value in self.headers.items()}
-            code = next((found for rule in rules if (found := rule(self.command, self.path, told, len(body)))), "")
+            lowercase = {name.lower(): value for name, value in self.headers.items()}
+            code = next((error for rule in rules if (error := rule(self.command, self.path, lowercase, len(body)))), "")
             if code:
                 self.reply(403 if code == "AccessDenied" else 400, [], ERROR.format(code).encode())
                 return
             server = HTTPConnection("127.0.0.1", port, timeout=30)
             server.putrequest(self.command, self.path, skip_host=True, skip_accept_encoding=True)
-            for name, value in self.headers.items():  # Host as well, as it is signed
+            for name, value in self.headers.items():  # including Host, which is signed
                 server.putheader(name, value)
             server.endheaders(body)
             response = server.getresponse()
-            headers = [each for each in response.getheaders() if each[0].lower() not in {"transfer-encoding", "date"}]
+            headers = [
+                header for header in response.getheaders() if header[0].lower() not in {"transfer-encoding", "date"}
+            ]
             self.reply(response.status, headers, response.read())
             server.close()
 
@@ -94,7 +96,7 @@ def strict(port: int, *rules: Rule) -> Iterator[int]:
         do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = answer  # noqa: N815 - the library's names
 
         def log_message(self, *_: object) -> None:
-            """Be silent."""
+            """Do not log requests."""
 
     proxy = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     Thread(target=proxy.serve_forever, daemon=True).start()

@@ -23,12 +23,12 @@ from tests.e2e.lab import Lab, run_cpkit
 from tests.e2e.load import connector, retry_delay, send_request
 
 POLL = 0.2
-HEALTH_POLL = 1.5  # each reading keeps two processors busy for a second, which slows down the cluster
+HEALTH_POLL = 1.5  # each check keeps two CPUs busy for a second, which slows down the cluster
 HEALTHY, NOT_HEALTHY, UNKNOWN = 0, 3, 4
 CLIENTS = 3
 STALLED = 240.0  # seconds; the longest task of a run, which starts an API server, may take 180
 WRITERS = itertools.count()
-ENOUGH = 11  # answers; fewer would prove nothing
+ENOUGH = 11  # responses; fewer would prove nothing
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class ServiceRequests:
     failed: int = 0
 
 
-# In one process: one for each request would need half a processor.
+# A single process sends all requests, because one process per request would use half a CPU.
 REQUEST_LOOP = """
 import http.client, os, sys, time
 stop, answered, failed, end = "/run/stop-requests", 0, 0, time.monotonic() + 3600
@@ -249,7 +249,7 @@ def kubectl(lab: Lab) -> Path:
 
 
 def bootstrap(lab: Lab, folder: Path) -> Cluster:
-    """Bootstrap a cluster in a lab, and write its kubeconfig to a folder."""
+    """Bootstrap a cluster in a lab, and write its kubeconfig to a directory."""
     kubeconfig = folder / f"{lab.name}.conf"
     words = ["bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(kubeconfig)]
     with TemporaryFile("w+") as output:
@@ -268,7 +268,7 @@ def bootstrap(lab: Lab, folder: Path) -> Cluster:
 
 
 def wait_until_ended(process: "subprocess.Popen[bytes]", lab: Lab) -> None:
-    """Wait for a command as long as its journal grows: a busy machine is slow, and one that hangs writes nothing."""
+    """Wait for a command as long as its journal grows. A slow command still writes to it; a hung one does not."""
     size, since = 0, time.monotonic()
     while process.poll() is None:
         now = sum(path.stat().st_size for path in lab.cluster_state.glob("runs/*/run.jsonl"))
@@ -320,9 +320,9 @@ class Traffic:
 
 @contextmanager
 def traffic(request: Callable[[], str], clients: int = CLIENTS) -> Iterator[Traffic]:
-    """Send requests from several clients while the body runs, and until there are enough answers.
+    """Send requests from several clients while the body runs, and until there are enough responses.
 
-    `request` returns an error or an empty string. A gap is a time in which no client got an answer: with a single
+    `request` returns an error or an empty string. A gap is a time in which no client got a response: with a single
     client, it would only show that client's timeout.
     """
     result, stopped, lock = Traffic(), threading.Event(), threading.Lock()
@@ -340,7 +340,7 @@ def traffic(request: Callable[[], str], clients: int = CLIENTS) -> Iterator[Traf
             last = now
 
     def run(number: int) -> None:
-        stopped.wait(0.1 * number)  # one request after the other, not all at once
+        stopped.wait(0.1 * number)  # stagger the clients
         while not stopped.is_set():
             error = request()
             with lock:

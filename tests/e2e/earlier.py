@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
-    """Install a release from git into a virtual environment of its own, and return how to call it."""
+    """Install a release from git into its own virtual environment, and return a function that runs it."""
     done = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True)
     (folder / "source").mkdir(parents=True)
     subprocess.run(["tar", "--extract"], input=done.stdout, cwd=folder / "source", check=True)
@@ -32,7 +32,7 @@ def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
 
 
 def as_it_wrote_it(lab: Lab) -> None:
-    """Take out of a lab's inventory what earlier releases did not write."""
+    """Remove the variables that earlier releases did not write from a lab's inventory."""
     path = lab.inventory / "group_vars" / "all.yml"
     later = ("cluster_kubernetes_version", "cluster_etcd_version", *OF_NEW_CLUSTERS)
     path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if not line.startswith(later)))

@@ -1,4 +1,4 @@
-"""An etcd on a lab's machines that runs as a service, with files where kubespray has them."""
+"""Run etcd as a systemd service on lab hosts, with its files at Kubespray's paths."""
 
 from collections.abc import Sequence
 
@@ -27,11 +27,11 @@ def etcd_keys(nodes: Sequence[Node], *names: str) -> dict[str, str]:
 
 def etcd_settings(unit: str, node: Node, nodes: Sequence[Node]) -> str:
     clients, peers = PORTS[unit]
-    members = {each: f"{unit}{number}" for number, each in enumerate(nodes, 1)}
-    given = {
+    members = {host: f"{unit}{number}" for number, host in enumerate(nodes, 1)}
+    settings = {
         "NAME": members[node],
         "DATA_DIR": f"/var/lib/{unit}",
-        "INITIAL_CLUSTER": ",".join(f"{name}=https://{each.address}:{peers}" for each, name in members.items()),
+        "INITIAL_CLUSTER": ",".join(f"{name}=https://{host.address}:{peers}" for host, name in members.items()),
         "ADVERTISE_CLIENT_URLS": f"https://{node.address}:{clients}",
         "LISTEN_CLIENT_URLS": f"https://{node.address}:{clients},https://127.0.0.1:{clients}",
         **dict.fromkeys(("LISTEN_PEER_URLS", "INITIAL_ADVERTISE_PEER_URLS"), f"https://{node.address}:{peers}"),
@@ -40,9 +40,9 @@ def etcd_settings(unit: str, node: Node, nodes: Sequence[Node]) -> str:
     }
     member, admin = f"{SSL}/member-{node.name}", f"{SSL}/admin-{node.name}"
     for kind in ("", "PEER_"):
-        given |= {f"{kind}TRUSTED_CA_FILE": f"{SSL}/ca.pem", f"{kind}CLIENT_CERT_AUTH": "true"}
-        given |= {f"{kind}CERT_FILE": f"{member}.pem", f"{kind}KEY_FILE": f"{member}-key.pem"}
-    lines = [f"ETCD_{name}={value}" for name, value in given.items()]
+        settings |= {f"{kind}TRUSTED_CA_FILE": f"{SSL}/ca.pem", f"{kind}CLIENT_CERT_AUTH": "true"}
+        settings |= {f"{kind}CERT_FILE": f"{member}.pem", f"{kind}KEY_FILE": f"{member}-key.pem"}
+    lines = [f"ETCD_{name}={value}" for name, value in settings.items()]
     return "\n".join([*lines, f"ETCDCTL_CERT={admin}.pem", f"ETCDCTL_KEY={admin}-key.pem", ""])
 
 

@@ -1,4 +1,4 @@
-"""An OIDC issuer on a machine of a lab: its discovery document and its keys by TLS, and tokens that it has signed."""
+"""An OIDC issuer on a lab host, which serves its discovery document and keys over TLS, and signs tokens."""
 
 import json
 import time
@@ -53,7 +53,7 @@ class Issuer:
         return signed(self.key, usual | {"email": "ada@example.org", "groups": ["staff"]} | claims)
 
     def entry(self, prefix: str, **issuer: str) -> dict[str, Any]:
-        """Its entry in kube_apiserver_authentication."""
+        """Return the issuer's entry for kube_apiserver_authentication."""
         names = {"username": {"claim": "email", "prefix": prefix}, "groups": {"claim": "groups", "prefix": prefix}}
         own = {"url": self.url, "audiences": [AUDIENCE], "certificateAuthority": self.ca}
         return {"issuer": own | issuer, "claimMappings": names}

@@ -39,11 +39,11 @@ class Load:
     written: dict[str, int] = field(default_factory=dict)  # ConfigMap -> last acknowledged number
     errors: list[str] = field(default_factory=list)
     retried: int = 0  # retries that any client makes: see retry_delay
-    longest_gap: float = 0.0  # seconds in which no client got an answer
-    longest_wait: float = 0.0  # seconds between two answers to one client, without such delays
+    longest_gap: float = 0.0  # seconds in which no client got a response
+    longest_wait: float = 0.0  # seconds between two responses to one client, without such delays
     watches_closed: int = 0
     seconds: float = 0.0
-    _answered: float = 0.0  # when any client got the last answer
+    _answered: float = 0.0  # when any client got the last response
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _stopped: threading.Event = field(default_factory=threading.Event)
 
@@ -71,7 +71,7 @@ class Load:
     def client(self, kind: str) -> None:
         """Send requests at a steady pace until stopped; a writer increments a number in its own ConfigMap.
 
-        A kind that is a path is read, on a reused connection.
+        If `kind` is a path, the client reads it on a reused connection.
         """
         connection, last = self.connect(), time.monotonic()
         name = f"load-{next(CLIENT_NUMBERS)}"
@@ -145,7 +145,7 @@ class Load:
             yield self
         finally:
             self._stopped.set()
-            with suppress(OSError):  # it may be closed already
+            with suppress(OSError):  # it may already be closed
                 stream.shutdown(socket.SHUT_RDWR)
             for thread in threads:
                 thread.join(TIMEOUT)
@@ -167,7 +167,7 @@ def connector(kubeconfig: Path) -> Callable[[], HTTPSConnection]:
 
 @contextmanager
 def load(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE, paths: Sequence[str] = ()) -> Iterator[Load]:
-    """Send requests as an administrator while the body runs, from `each` clients per kind and one per path."""
+    """Send requests as an administrator while the body runs: `each` clients of every kind, and one per path."""
     clients = Load(connector(kubeconfig), pace)
     yield from clients.run(clients.connect(), each, paths)
 
@@ -185,8 +185,8 @@ def no_failed_requests(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE
 def retry_delay(error: str, *, reused: bool) -> float:
     """Return the seconds after which any Kubernetes client retries after this error, or 0 if it does not.
 
-    A server that shuts down answers 429 with Retry-After. It may also close an idle connection, on which the next
-    request then gets no answer.
+    A server that is shutting down responds with 429 and Retry-After. It may also close an idle connection, so that the
+    next request on it gets no response.
     """
     if error.startswith("HTTP 429"):
         return 1.0

@@ -52,13 +52,13 @@ def create(cluster: Cluster, context: ssl.SSLContext, count: int) -> None:
 def changed_secrets(cluster: Cluster) -> list[str]:
     """Return the Secrets whose content in the API is no longer the original."""
     items = json.loads(cluster.kubectl("get", "secrets", "-n", NAMESPACE, "-o", "json"))["items"]
-    contents = {each["metadata"]["name"]: b64decode(each["data"]["value"]).decode() for each in items}
+    contents = {item["metadata"]["name"]: b64decode(item["data"]["value"]).decode() for item in items}
     return [name for name, data in contents.items() if data != value(name)]
 
 
 def count_by_key(cluster: Cluster) -> dict[str, int]:
     """Count the Secrets in etcd by encryption key; unencrypted ones have an empty name."""
-    return dict(Counter(found[1].decode() if (found := ENVELOPE.match(raw)) else "" for raw in _values(cluster)))
+    return dict(Counter(match[1].decode() if (match := ENVELOPE.match(raw)) else "" for raw in _values(cluster)))
 
 
 def _values(cluster: Cluster) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""A registry on a machine of a lab, with TLS and a password: Debian's build of the CNCF's."""
+"""A registry with TLS and a password on a lab host, using Debian's build of CNCF Distribution."""
 
 import json
 import subprocess
@@ -24,7 +24,7 @@ class Registry:
     ca: str
 
     def push(self, source: str, name: str, node: str = "cp1") -> str:
-        """Push an image that a node has, and return its new name, under which no node has it."""
+        """Push an image from a node, and return its new name, which no node has cached."""
         login = f"--local --tlscacert /run/registry.crt --user '{USER}:{PASSWORD}'"
         self.lab.on(node, f"echo '{self.ca}' >/run/registry.crt; {CTR} images push {login} {self.host}/{name} {source}")
         return f"{self.host}/{name}"

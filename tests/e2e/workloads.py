@@ -26,7 +26,7 @@ spec:
 
 
 def start_workloads(cluster: Cluster) -> None:
-    """Start the Service web, a webhook that every ConfigMap of kube-system must pass, and an API served by Pods."""
+    """Start the Service web, an admission webhook for ConfigMaps in kube-system, and an aggregated API."""
     done = run_cpkit("lab", "web", cluster.lab.name, timeout=900)
     assert done.returncode == 0, done.stderr
     server = new_authority("webhook.default.svc", key_type="ecdsa-p256", days=2)
@@ -58,7 +58,7 @@ def start_workloads(cluster: Cluster) -> None:
 def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") -> Iterator[None]:
     """Check that the body fails no request, loses no acknowledged write and, unless it drains, restarts no Pod.
 
-    Without a drain, Nodes stay ready as well, but for the one `besides`.
+    Without a drain, all nodes except `besides` must also stay ready.
     """
     pods, restarts, nodes = cluster.pods(), cluster.restarts(), cluster.ready_since()
     assert len(pods) == 2
@@ -81,7 +81,7 @@ def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") ->
 
 @contextmanager
 def policy_holds(cluster: Cluster) -> Iterator[None]:
-    """Close a port of the DNS Pods by a NetworkPolicy, and check that wk1 does not get through during the body."""
+    """Close a port of the DNS Pods with a NetworkPolicy, and check that wk1 cannot reach it while the body runs."""
     address = cluster.kubectl("get", "service", "kube-dns", "-n", "kube-system", "-o", "jsonpath={.spec.clusterIP}")
     ask = f"curl --silent --max-time 0.5 --output /dev/null http://{address}:9153/metrics"
 

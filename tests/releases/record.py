@@ -1,11 +1,11 @@
-"""Record what programs may use of a release, so that tests can see that it is still there.
+"""Record a release's public interface, so that tests can check that it still works.
 
-The files beside this one are made from a checkout of the release, in an environment with its dependencies:
+The JSON files in this directory are generated from a checkout of the release, with its dependencies installed:
 
     git worktree add ../released 908d81f
     (cd ../released && PYTHONPATH=. python "$OLDPWD/tests/releases/record.py") > tests/releases/908d81f.json
 
-Of 79ed106, `record.py commands variables` is recorded: in all else the later release stands.
+For 79ed106, only `record.py commands variables` is recorded. The next release covers everything else.
 """
 
 import json
@@ -22,23 +22,23 @@ from typer.testing import CliRunner
 
 
 def commands() -> dict[str, str]:
-    """Each command with its options."""
+    """Return every command with its options."""
     from cpkit.cli.app import COMMANDS
 
-    found: dict[str, str] = {}
+    recorded: dict[str, str] = {}
 
     def add(name: str, command: Any) -> None:
-        options = [each for each in command.params if each.param_type_name == "option"]
-        names = {name for each in options for name in (*each.opts, *each.secondary_opts)}
-        found[name] = line(names - {"--help", "-h"})
-        for below, each in getattr(command, "commands", {}).items():
-            add(f"{name} {below}", each)
+        options = [param for param in command.params if param.param_type_name == "option"]
+        names = {name for param in options for name in (*param.opts, *param.secondary_opts)}
+        recorded[name] = line(names - {"--help", "-h"})
+        for below, subcommand in getattr(command, "commands", {}).items():
+            add(f"{name} {below}", subcommand)
 
     for name, (place, _) in COMMANDS.items():
         module = import_module(place if "." in place else f"cpkit.cli.{place}")
         app = getattr(module, f"{name.replace('-', '_')}_app", None) or module.app
         add(name, typer.main.get_command(app))
-    return found
+    return recorded
 
 
 def variables() -> str:
@@ -46,7 +46,7 @@ def variables() -> str:
 
 
 def json_keys() -> dict[str, str]:
-    """The keys that commands print without a cluster, two levels deep."""
+    """Return the JSON keys that commands print without a cluster, two levels deep."""
     from cpkit.backup.catalog import write_manifest
     from cpkit.backup.store import open_store
     from cpkit.binaries.cache import ETCD, Cache, Origin, Target
@@ -88,12 +88,12 @@ def json_keys() -> dict[str, str]:
 
 def paths(value: Any, depth: int = 2) -> Iterator[str]:
     if isinstance(value, list):
-        for each in value:
-            yield from (f"[].{path}" for path in paths(each, depth))
+        for item in value:
+            yield from (f"[].{path}" for path in paths(item, depth))
     elif isinstance(value, dict) and depth:
-        for name, each in value.items():
+        for name, item in value.items():
             yield name
-            yield from (f"{name}.{path}" for path in paths(each, depth - 1))
+            yield from (f"{name}.{path}" for path in paths(item, depth - 1))
 
 
 def metrics() -> str:
@@ -102,7 +102,7 @@ def metrics() -> str:
     from tests.unit.health_snapshots import captured
 
     text = health_metrics(captured("healthy"), judge(captured("healthy")))
-    return line(each.split()[2] for each in text.splitlines() if each.startswith("# TYPE"))
+    return line(row.split()[2] for row in text.splitlines() if row.startswith("# TYPE"))
 
 
 def playbooks() -> str:
@@ -112,7 +112,7 @@ def playbooks() -> str:
 def exit_codes() -> dict[str, int]:
     from cpkit.errors import Exit
 
-    return {each.name: each.value for each in Exit}
+    return {code.name: code.value for code in Exit}
 
 
 def line(names: Iterable[str]) -> str:
@@ -127,10 +127,10 @@ def run(*words: str) -> str:
 
 
 PARTS: dict[str, Callable[[], Any]] = {
-    each.__name__: each for each in (commands, variables, json_keys, metrics, playbooks, exit_codes)
+    part.__name__: part for part in (commands, variables, json_keys, metrics, playbooks, exit_codes)
 }
 
 if __name__ == "__main__":
     asked = sys.argv[1:] or [*PARTS]
-    made = {"made_by": "tests/releases/record.py, which says how"}
-    print(json.dumps(made | {name: PARTS[name]() for name in asked}, indent=1))  # noqa: T201
+    header = {"made_by": "tests/releases/record.py, which says how"}
+    print(json.dumps(header | {name: PARTS[name]() for name in asked}, indent=1))  # noqa: T201

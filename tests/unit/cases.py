@@ -25,7 +25,7 @@ def cases(names: str | tuple[str, ...], values: Iterable[Any]) -> Callable[[Test
                     raise
 
         signature = inspect.signature(test)
-        others = [each for name, each in signature.parameters.items() if name not in names]
+        others = [parameter for name, parameter in signature.parameters.items() if name not in names]
         run_all.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
         return run_all
 

@@ -8,7 +8,7 @@ from hypothesis import settings
 def pytest_configure() -> None:
     settings.register_profile("repeatable", deadline=None, derandomize=True)
     settings.load_profile("repeatable")
-    gc.disable()  # what imports and collection allocate stays, so there is no garbage to find
+    gc.disable()  # imports and collection allocate only long-lived objects
 
 
 def pytest_collection_finish() -> None:

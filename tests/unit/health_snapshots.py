@@ -1,6 +1,6 @@
 """Snapshots captured from a real cluster, and ways to change them.
 
-`healthy.json` is whole. The others have only what their fault changes in it, as far as any rule sees it.
+`healthy.json` is complete. The others contain only the differences that some check can see.
 """
 
 import json
@@ -34,7 +34,7 @@ def document(name: str) -> Raw:
 
 
 def _change(facts: Raw, difference: Raw) -> None:
-    """Change what a difference names; `name-` removes an entry, and an empty mapping all of them."""
+    """Apply a difference. `name-` removes an entry, and an empty mapping removes all entries."""
     for name, value in difference.items():
         if name.endswith("-"):
             del facts[name.removesuffix("-")]
@@ -63,17 +63,17 @@ def snapshot_with(*edits: Edit, of: str = "healthy") -> Snapshot:
 
 
 def host(raw: Raw, node: str) -> Raw:
-    found: Raw = raw["nodes"][node]["host"]
-    return found
+    facts: Raw = raw["nodes"][node]["host"]
+    return facts
 
 
 def certificate(raw: Raw, node: str, name: str) -> Raw:
-    found: Raw = next(each for each in raw["nodes"][node]["certificates"] if each["path"].endswith(name))
-    return found
+    match: Raw = next(entry for entry in raw["nodes"][node]["certificates"] if entry["path"].endswith(name))
+    return match
 
 
 def unreachable(node: str) -> Edit:
-    """The node does not answer."""
+    """Make a node unreachable."""
 
     def edit(raw: Raw) -> None:
         raw["nodes"][node].update(host=None, certificates=[], clock=None, error="cannot be reached", hint="Look at it.")
