@@ -1,6 +1,6 @@
-"""What commands, options and variables were called in earlier releases, and what took the place of those that are gone.
+"""Renamed and removed commands, options, and variables of earlier releases.
 
-Nothing else knows of them: delete this module and its two callers, and they are unknown.
+No other module knows the old names. To drop them, delete this module and its two callers.
 """
 
 import sys
@@ -9,7 +9,7 @@ from functools import cache
 
 from cpkit.errors import UsageError
 
-# By command and option. With "" the value is an argument today; with "--other-machines" there is none any longer.
+# Old command and option -> new name. "" means that the value is now an argument; --other-machines takes no value.
 NAMES = {
     "bootstrap --output text": "table",
     "bootstrap -o text": "table",
@@ -41,13 +41,13 @@ WITHOUT_VALUE = "--other-machines"
 
 _SCHEDULE = "Take backups from the operator or from cron: see docs/backup.md, On a schedule."
 _OPEN = "Serve the backup for kubectl instead: cpkit backup open BACKUP"
-_PLAN = "cpkit upgrade rolling makes the plan itself, shows it, and asks before it begins."
+_PLAN = "cpkit upgrade rolling creates its own plan, shows it, and asks for confirmation."
 _PAUSE = "Upgrade node by node instead: cpkit upgrade rolling --only NODE"
-_FAILED = "Stop after the current node with Ctrl-C; the same command continues."
+_FAILED = "Press Ctrl-C to stop after the current node. To resume, run the same command again."
 _STREAM = "Name a backup instead: cpkit restore etcd BACKUP"
 _THRESHOLD = "Members that would free little space are skipped; --force includes them."
-GONE = {
-    "resume": "Run the interrupted command again: it continues. See which it was: cpkit runs list",
+REMOVED = {
+    "resume": "To resume, run the interrupted command again. To find that command: cpkit runs list",
     "rotate-certs schedule": "Run cpkit rotate-certs --yes from cron, or use the operator: see docs/backup.md.",
     "backup stream": "Take backups more often instead: see docs/backup.md, On a schedule.",
     "backup schedule": _SCHEDULE,
@@ -62,10 +62,10 @@ GONE = {
     **{f"upgrade {name} --max-failed": _FAILED for name in ("rolling", "finalize", "rollback")},
     "etcd defrag --in-use": _THRESHOLD,
     "etcd defrag --reclaim": _THRESHOLD,
-    "etcd recover --rebuild": "Name the members that are gone for good instead: --lost NODE",
+    "etcd recover --rebuild": "List the permanently lost members instead: --lost NODE",
 }
 
-_NODES = "nodes no longer {} by themselves. Use the operator or cron: see docs/backup.md, On a schedule"
+_NODES = "nodes no longer {} on their own. Use the operator or cron: see docs/backup.md, On a schedule"
 VARIABLES = {
     **{
         f"backup_schedule_{name}": _NODES.format("take backups")
@@ -76,37 +76,37 @@ VARIABLES = {
 
 
 def translate(words: Sequence[str]) -> list[str]:
-    """Turn a command line into that of today; UsageError says what to do instead of what is gone."""
+    """Translate old names in a command line. Raise UsageError with an alternative if something was removed."""
     first, both = " ".join(words[:1]), " ".join(words[:2])
-    if first in GONE:
-        raise _gone(first)
-    found, arguments, rest = [*words[:1]], [], iter(words[1:])
+    if first in REMOVED:
+        raise _removed(first)
+    translated, arguments, rest = [*words[:1]], [], iter(words[1:])
     for word in rest:
         option, equals, value = word.partition("=")
         keys = [f"{first} {option}", f"{both} {option}"]
-        if len(found) > 1 and not option.startswith("-"):  # a value
-            keys = [f"{first} {found[-1]} {option}"]
+        if len(translated) > 1 and not option.startswith("-"):  # a value
+            keys = [f"{first} {translated[-1]} {option}"]
         for key in keys:
-            if key in GONE:
-                raise _gone(key)
-        today = next((NAMES[key] for key in keys if key in NAMES), option)
-        if today not in {"", WITHOUT_VALUE} or today == option:
-            found.append(today + equals + (NAMES.get(f"{first} {option} {value}", value) if equals else value))
+            if key in REMOVED:
+                raise _removed(key)
+        new_name = next((NAMES[key] for key in keys if key in NAMES), option)
+        if new_name not in {"", WITHOUT_VALUE} or new_name == option:
+            translated.append(new_name + equals + (NAMES.get(f"{first} {option} {value}", value) if equals else value))
             continue
-        given = value if equals else next(rest, "")
-        if today:
-            found.append(today)
+        argument = value if equals else next(rest, "")
+        if new_name:
+            translated.append(new_name)
         else:
-            arguments.append(given)
-    return found + arguments
+            arguments.append(argument)
+    return translated + arguments
 
 
-def _gone(what: str) -> UsageError:
-    return UsageError(f"`cpkit {what}` no longer exists", hint=GONE[what])
+def _removed(what: str) -> UsageError:
+    return UsageError(f"`cpkit {what}` no longer exists", hint=REMOVED[what])
 
 
 def knows_variable(name: str) -> bool:
-    """Whether a variable meant something in an earlier release; then say once that it does not any longer."""
+    """Return whether a variable is from an earlier release, and if so, warn once that it is ignored."""
     return name in VARIABLES and _warn(name)
 
 

@@ -1,4 +1,4 @@
-"""The errors cpkit shows to its user, and the exit codes they end in."""
+"""Errors that cpkit shows to the user, and their exit codes."""
 
 import json
 import re
@@ -14,33 +14,33 @@ class Exit(IntEnum):
     FAILED = 1
     USAGE = 2
     REFUSED = 3  # a gate refused or the cluster is not healthy; nothing was changed
-    UNKNOWN = 4  # a node's state could not be learnt
+    UNKNOWN = 4  # a node's state could not be determined
     DIFFERENT = 5  # `cpkit plan` found differences
     LOCKED = 75  # another run holds the lock; try again
     INTERRUPTED = 130
 
 
-# Private keys, which may have been given as a name or a path, and the passwords of URLs.
+# Private keys, which a user may pass by mistake as a name or path, and passwords in URLs.
 _SECRET = re.compile(
     r"(?is)(?<=AGE-SECRET-KEY-)\w{2,}|(?<=AGE-PLUGIN-)[\w-]+|(?<=PRIVATE KEY-----).+"
-    r"|(?<=//)(?:[^/\s:?\[]*:(?!\d+/)\S*|[^/\s]*:[^/\s]*)(?=@)"  # a password may have a slash; a port is none
+    r"|(?<=//)(?:[^/\s:?\[]*:(?!\d+/)\S*|[^/\s]*:[^/\s]*)(?=@)"  # a password may contain a slash; a port is not a password
 )
 
 
 def without_secrets(text: str) -> str:
-    """Leave out of a message what nobody may read."""
+    """Redact private keys and passwords from a message."""
     return _SECRET.sub("…", text)
 
 
-# What moves the cursor, colours or reorders text, and half characters; not tabs, new lines, and joiners of letters.
+# Control characters, bidirectional overrides, and lone surrogates. Tabs, newlines, and zero-width joiners are allowed.
 _CONTROLS = re.compile(
     "[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]"
 )
 
 
 def visible(text: str) -> str:
-    """A text for people: control characters are shown, as JSON writes them, so JSON means the same."""
-    return _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], text)
+    """Escape control characters for display. The escapes are JSON's, so a JSON document keeps its meaning."""
+    return _CONTROLS.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 class CpkitError(Exception):
@@ -59,7 +59,7 @@ class CpkitError(Exception):
 
 
 class UsageError(CpkitError):
-    """The user's input is wrong; nothing was touched."""
+    """The user's input is invalid; nothing was changed."""
 
     code = Exit.USAGE
 
@@ -71,7 +71,7 @@ class Refused(CpkitError):
 
 
 class Unreachable(CpkitError):
-    """A node did not answer, so its state is unknown."""
+    """A node did not respond, so its state is unknown."""
 
     code = Exit.UNKNOWN
 
@@ -88,10 +88,10 @@ class Locked(CpkitError):
     code = Exit.LOCKED
 
 
-def require_known(given: Iterable[str], known: Iterable[str], what: str) -> None:
-    """Refuse names that are not known; `what` says what they should be, as "a control-plane node"."""
+def require_known(requested: Iterable[str], known: Iterable[str], what: str) -> None:
+    """Reject unknown names. `what` describes a valid one, for example "a control-plane node"."""
     names = [*known]
-    for name in sorted({*given} - {*names}):
+    for name in sorted({*requested} - {*names}):
         close = get_close_matches(name, names, n=1, cutoff=0.75)
         hint = f"Did you mean {close[0]}?" if close else f"Choose from: {', '.join(names)}."
         raise UsageError(f"{name!r} is not {what}", hint=hint)

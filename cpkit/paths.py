@@ -1,4 +1,4 @@
-"""Where cpkit's own files live, and how files are replaced and locked."""
+"""Locations of cpkit's own files, atomic writes, and file locks."""
 
 import fcntl
 import os
@@ -10,37 +10,37 @@ import platformdirs
 
 
 def ansible_root() -> Path:
-    """The folder that holds playbooks/ and roles/: inside the wheel, or the checkout."""
+    """Return the directory that contains playbooks/ and roles/, in the wheel or in the checkout."""
     package = Path(__file__).resolve().parent
     bundled = package / "_ansible"
     return bundled if bundled.is_dir() else package.parent
 
 
 def cache_dir() -> Path:
-    """Verified binaries and lab images; safe to delete at any time."""
+    """Return the directory for verified binaries and lab images. It is safe to delete at any time."""
     return platformdirs.user_cache_path("cpkit")
 
 
 def state_dir() -> Path:
-    """Run directories, locks and labs; holds no secret of a cluster."""
+    """Return the directory for runs, locks, and labs. It contains no cluster secrets."""
     return platformdirs.user_state_path("cpkit")
 
 
 def replace_file(path: Path, text: str, mode: int = 0o644) -> None:
-    """Write a file whole or not at all; one that exists keeps its mode, and a link to it stays one."""
+    """Write a file atomically. An existing file keeps its mode, and symlinks to it are preserved."""
     path = path.resolve()
     partial = path.with_name(f".{path.name}.new")
     partial.unlink(missing_ok=True)
     mode = path.stat().st_mode & 0o7777 if path.exists() else mode
     with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
         file.write(text)
-    partial.chmod(mode)  # the umask may have taken some
+    partial.chmod(mode)  # the umask may have cleared some bits
     partial.replace(path)
 
 
 @contextmanager
 def lock_file(path: Path, on_wait: Callable[[], None]) -> Iterator[None]:
-    """Hold the lock of a file; call `on_wait` if another process holds it."""
+    """Hold an exclusive lock on a file. Call `on_wait` if another process holds it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w") as file:
         try:
@@ -52,6 +52,6 @@ def lock_file(path: Path, on_wait: Callable[[], None]) -> Iterator[None]:
 
 
 def named_inventories() -> tuple[list[str], list[str]]:
-    """The inventories that are found by a name alone: those under ./inventories, and those of labs."""
+    """Return the names of the inventories under ./inventories, and the names of labs."""
     here = sorted(path.parent.name for path in Path("inventories").glob("*/hosts.y*ml"))
     return here, sorted(path.parents[1].name for path in (state_dir() / "labs").glob("*/inventory/hosts.y*ml"))

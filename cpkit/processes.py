@@ -1,4 +1,4 @@
-"""Have child processes end with cpkit, and pass them secrets."""
+"""Make child processes exit with cpkit, and pass secrets to them."""
 
 import ctypes
 import json
@@ -13,8 +13,7 @@ PR_SET_PDEATHSIG = 1
 LARGEST_SECRETS = 1 << 20  # bytes
 
 
-# A fork of a process with threads, gRPC's for example, may do little before it becomes another program: so a fresh
-# interpreter does it.
+# Little is safe between fork and exec in a process with threads, such as gRPC's, so a fresh interpreter calls prctl.
 LAUNCHER = f"""
 import ctypes, os, sys
 parent, signal, *argv = sys.argv[1:]
@@ -25,22 +24,22 @@ os.execv(argv[0], argv)
 
 
 def die_with_parent(parent: int, signal: int) -> None:
-    """Ask the kernel, in a child, to signal it when cpkit dies; it may have died before the kernel was asked."""
+    """Ask the kernel to signal this child process when its parent dies, and exit if it already has."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def with_death_signal(argv: Sequence[str], signal: int) -> list[str]:
-    """The command, given by its path, as one that is signalled when the thread that started it ends."""
+    """Wrap a command so that it is signaled when the thread that started it ends. argv[0] must be a path."""
     return [sys.executable, "-I", "-S", "-c", LAUNCHER, str(os.getpid()), str(int(signal)), *argv]
 
 
 @contextmanager
 def secrets_descriptor(secrets: Mapping[str, str]) -> Iterator[int]:
-    """A descriptor of a file in memory that holds texts by name, for child processes that inherit it.
+    """Yield a descriptor of an in-memory file with named secrets, for child processes to inherit.
 
-    So the secrets are in no argument, environment variable or file on a disk.
+    This keeps the secrets out of arguments, environment variables, and files on disk.
     """
     descriptor = os.memfd_create("secrets", os.MFD_CLOEXEC)
     try:
@@ -53,11 +52,11 @@ def secrets_descriptor(secrets: Mapping[str, str]) -> Iterator[int]:
 
 
 def read_secrets(descriptor: int, what: str = "file") -> dict[str, str]:
-    """The texts behind an inherited descriptor, each time from the beginning; CpkitError when there are none."""
+    """Read the secrets from an inherited descriptor, any number of times. Raise CpkitError if it has none."""
     try:
         body = json.loads(os.pread(descriptor, LARGEST_SECRETS, 0))
     except (OSError, ValueError):
         body = None
     if not isinstance(body, dict):
-        raise CpkitError(f"descriptor {descriptor} holds no {what}", hint="Only cpkit itself can pass it.")
+        raise CpkitError(f"descriptor {descriptor} contains no {what}", hint="Only cpkit itself can pass it.")
     return body

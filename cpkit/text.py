@@ -1,14 +1,23 @@
-"""Helpers for building sentences."""
+"""Format counts, lists, and times for messages."""
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
 
 
 def plural(word: str, count: int) -> str:
     return word if count == 1 else f"{word}s"
 
 
+def counted(count: int, noun: str) -> str:
+    return f"{count} {plural(noun, count)}"
+
+
+def format_time(timestamp: float) -> str:
+    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def join(names: Iterable[str]) -> str:
-    """Names as a sentence lists them: `a`, `a and b`, `a, b and c`."""
+    """Join names as in a sentence: `a`, `a and b`, `a, b and c`."""
     listed = list(names)
     if len(listed) < 2:
         return "".join(listed)

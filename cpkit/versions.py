@@ -14,12 +14,12 @@ KUBERNETES_BINARIES = (
     *("kubectl", "kubeadm"),
 )
 ETCD_BINARIES = ("etcd", "etcdctl", "etcdutl")
-AUTO = "auto"  # as a version of etcd: the one that comes with Kubernetes
+AUTO = "auto"  # the etcd version that ships with Kubernetes
 
 
 @dataclass(frozen=True, order=True)
 class Version:
-    """A released version; orders as numbers, prints as `1.36.3`."""
+    """A release version that sorts numerically and prints as `1.36.3`."""
 
     major: int
     minor: int
@@ -27,7 +27,7 @@ class Version:
 
     @classmethod
     def parse(cls, text: str) -> "Version":
-        """Read `1.36.3` or `v1.36.3`; UsageError for anything else."""
+        """Parse `1.36.3` or `v1.36.3`. Raise UsageError for anything else."""
         parts = text.removeprefix("v").split(".")
         if len(parts) != 3 or not all(part.isdigit() for part in parts):
             raise UsageError(f"{text!r} is not a version", hint="Write it as major.minor.patch, for example 1.36.3.")
@@ -35,7 +35,7 @@ class Version:
 
     @property
     def series(self) -> str:
-        """The minor it belongs to, as `1.36`."""
+        """The minor version, for example `1.36`."""
         return f"{self.major}.{self.minor}"
 
     def __str__(self) -> str:
@@ -44,7 +44,7 @@ class Version:
 
 @dataclass(frozen=True)
 class Minor:
-    """A supported Kubernetes minor and what goes with it; versions.yml explains each."""
+    """A supported Kubernetes minor version and its components. versions.yml describes the fields."""
 
     kubernetes: Version
     floor: Version
@@ -56,13 +56,13 @@ class Minor:
 
     @property
     def etcd(self) -> Version:
-        """The etcd of its newest patch."""
+        """The etcd version for the newest patch release."""
         return max(self.etcds)[1]
 
 
 @dataclass(frozen=True)
 class VersionTable:
-    """The minors cpkit supports, oldest first."""
+    """The minor versions that cpkit supports, oldest first."""
 
     minors: dict[str, Minor]
     default: str
@@ -76,26 +76,26 @@ class VersionTable:
     agnhost: Version
 
     def minor(self, version: Version) -> Minor:
-        """The table's row for a Kubernetes version; UsageError when the minor or patch is not supported."""
+        """Return the row for a Kubernetes version. Raise UsageError if the version is not supported."""
         known = ", ".join(self.minors)
         row = self.minors.get(version.series)
         if row is None:
-            raise UsageError(f"Kubernetes {version.series} is not supported", hint=f"Supported minors: {known}.")
+            raise UsageError(f"Kubernetes {version.series} is not supported", hint=f"Use one of: {known}.")
         if version < row.floor:
             raise UsageError(f"Kubernetes {version} is older than the oldest supported patch {row.floor}")
         return row
 
     def etcd(self, kubernetes: Version, named: str = AUTO) -> Version:
-        """The etcd that a value of cluster_etcd_version means beside a version of Kubernetes."""
+        """Resolve a value of cluster_etcd_version for a Kubernetes version."""
         if named not in {AUTO, ""}:
             return Version.parse(named)
         etcds = [etcd for first, etcd in self.minor(kubernetes).etcds if first <= kubernetes]
         return max(etcds) if named else min(etcds)
 
     def meant(self, text: str = "") -> Version:
-        """The version a text means: a minor alone stands for its patch in the table, nothing for the default minor.
+        """Resolve a version: a minor version to its patch in the table, and "" to the default version.
 
-        UsageError when it is no version, or not supported.
+        Raise UsageError if the version is invalid or not supported.
         """
         series = text.removeprefix("v") or self.default
         if series in self.minors:
@@ -107,11 +107,11 @@ class VersionTable:
 
 @cache
 def version_table() -> VersionTable:
-    """The supported versions as shipped with cpkit."""
+    """Load the supported versions that ship with cpkit."""
     raw = YAML(typ="safe").load(Path(__file__).with_name("versions.yml"))
     minors = {}
     for series, row in raw["minors"].items():
         etcds = tuple((Version.parse(first), Version.parse(etcd)) for first, etcd in row.pop("etcds").items())
         minors[series] = Minor(etcds=etcds, **{key: Version.parse(text) for key, text in row.items()})
-    beside = {name: Version.parse(text) for name, text in raw.items() if name not in {"minors", "default"}}
-    return VersionTable(minors=minors, default=raw["default"], **beside)
+    components = {name: Version.parse(text) for name, text in raw.items() if name not in {"minors", "default"}}
+    return VersionTable(minors=minors, default=raw["default"], **components)

@@ -1,12 +1,12 @@
-# The Kubernetes minors cpkit supports, and what goes with each.
-#   kubernetes         the patch used when an inventory names only the minor
+# The Kubernetes minor versions that cpkit supports, and their components.
+#   kubernetes         the patch release used if an inventory sets only the minor version
 #   floor              the oldest patch accepted
-#   etcds              what `cluster_etcd_version: auto` means from each patch of Kubernetes on; an inventory without
-#                      the variable means the first. Add to these, and change none, as clusters run them
-#   etcd_floor         the oldest etcd accepted beside it
-#   containerd         the one that cpkit installs
-#   containerd_tested  the oldest that containerd's makers test with this minor; an older one gets a warning
-#   containerd_floor   the oldest that this kubelet works with
+#   etcds              what `cluster_etcd_version: auto` means from each Kubernetes patch release on. An inventory without
+#                      the variable gets the first entry. Only add entries: running clusters depend on existing ones
+#   etcd_floor         the oldest etcd version accepted
+#   containerd         the containerd version that cpkit installs
+#   containerd_tested  the oldest containerd version tested upstream with this minor version; older ones get a warning
+#   containerd_floor   the oldest containerd version that this kubelet works with
 # Sources: https://kubernetes.io/releases/, https://etcd.io/docs/v3.7/upgrades/upgrade_3_7/
 # (3.6.11 is the floor of a 3.6 -> 3.7 upgrade), https://containerd.io/releases/#kubernetes-support
 minors:
@@ -35,14 +35,14 @@ minors:
     containerd_tested: 2.3.0
     containerd_floor: 1.6.0
 default: "1.36"
-# What an inventory means that names no version. It stays, as such clusters run it; new inventories name theirs.
+# The version for inventories that set none. Do not change it: such clusters run it. New inventories set their version.
 unnamed: 1.36.3
-# What every node runs beside Kubernetes, whatever its minor.
+# Components that are the same for every Kubernetes version.
 runc: 1.5.4
 cni: 1.9.1
 flannel: 0.28.11
 coredns: 1.14.2
 pause: 3.10.2
 metrics_server: 0.8.1
-# The web server of Kubernetes' own tests, for labs.
+# The Kubernetes test web server, used in labs.
 agnhost: 2.63.0

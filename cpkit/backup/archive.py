@@ -1,8 +1,8 @@
-"""What a backup consists of, and which etcd member it is taken from.
+"""The backup format: names, the manifest, and errors.
 
-A backup is three objects in a store: NAME.db.age is etcd's snapshot, NAME.tar.age holds the keys and settings of the
-control plane, and NAME.json is the manifest. The manifest is written last, and once: without it there is no backup.
-NAME.checks says when the backup was verified and drilled since, and NAME.sig is the cluster's signature.
+A backup is three objects in a backup location. NAME.db.age is the etcd snapshot, NAME.tar.age contains the control
+plane's keys and configuration, and NAME.json is the manifest. The manifest is written last and only once; without it,
+the backup does not exist. NAME.checks records later verifications and drills, and NAME.sig is the cluster's signature.
 """
 
 import json
@@ -26,17 +26,17 @@ class BackupError(CpkitError):
 
 
 class DamagedBackup(BackupError):
-    """The store does not hold what was put there, or it never was a sound backup; nothing may be restored from it."""
+    """The stored data differs from what was written, or was never a valid backup. It must not be restored."""
 
     code = Exit.REFUSED
 
 
 class FailedDrill(DamagedBackup):
-    """A restored backup does not hold what its manifest says, or cannot be read."""
+    """A restored backup is unreadable or does not match its manifest."""
 
 
 class WrongKey(BackupError):
-    """The key decrypts other backups, not this one."""
+    """The key does not decrypt this backup."""
 
     code = Exit.REFUSED
 
@@ -46,9 +46,9 @@ class NoSuchBackup(BackupError):
 
 
 MANIFEST, CHECKS, SIGNATURE = ".json", ".checks", ".sig"
-# What is read from a store may be anybody's. More than these is refused; what cpkit writes is far below.
+# Size limits for untrusted data from a backup location. What cpkit writes is far smaller.
 LARGEST_MANIFEST = 4 << 20
-LARGEST_FILES = 64 << 20  # the archive of keys and settings, which is read into memory
+LARGEST_FILES = 64 << 20  # the archive of keys and configuration, which is read into memory
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 NAME = re.compile(r"(?P<cluster>[a-z0-9][a-z0-9-]*)-(?P<time>\d{8}T\d{6}Z)-r(?P<revision>\d+)")
 
@@ -64,25 +64,25 @@ class Name:
 
 
 def parse_name(text: str) -> Name | None:
-    """Read a backup's name from its own text or that of one of its objects; None if it is neither."""
+    """Parse the name of a backup or of one of its objects. Return None for any other name."""
     match = NAME.fullmatch(text.partition(".")[0])
     try:
         return match and Name(
             match["cluster"], datetime.strptime(match["time"], TIME_FORMAT).replace(tzinfo=UTC), int(match["revision"])
         )
-    except ValueError:  # the 99th of a month
+    except ValueError:  # an impossible date
         return None
 
 
 def _comparable(time: datetime) -> datetime:
     """Reject a time that cannot be compared with others or converted to UTC."""
     if time.tzinfo is None or not MINYEAR < time.year < MAXYEAR:
-        raise ValueError("it has no time zone or is out of range")
+        raise ValueError("time has no time zone or is out of range")
     return time
 
 
-# Anybody may have written a manifest who can write to the store, so what it names is checked as in an inventory.
-Text = Annotated[str, AfterValidator(lambda text: "".join(each if each.isprintable() else " " for each in text))]
+# Anyone with write access to the backup location can forge a manifest, so it is validated like an inventory.
+Text = Annotated[str, AfterValidator(lambda text: "".join(char if char.isprintable() else " " for char in text))]
 Time = Annotated[datetime, AfterValidator(_comparable)]
 Address = Annotated[str, AfterValidator(lambda text: str(IPv4Address(text)))]
 EndpointText = Annotated[str, AfterValidator(lambda text: text and parse_endpoint(text) and text)]
@@ -90,7 +90,7 @@ EndpointText = Annotated[str, AfterValidator(lambda text: text and parse_endpoin
 
 @dataclass(frozen=True)
 class Hash:
-    """HashKV of a member at the backup's revision; it covers the keys from the compacted revision on."""
+    """A member's HashKV at the backup's revision. It covers the history since the compacted revision."""
 
     node: NodeName
     hash: int
@@ -105,13 +105,13 @@ class Source:
     node: NodeName
     member_id: Text
     leader: bool
-    quorum: bool  # whether the cluster had one
+    quorum: bool  # whether the cluster had quorum
     reason: Text  # why this member was chosen
 
 
 @dataclass(frozen=True)
 class Object:
-    """An object as the store holds it, encrypted or not."""
+    """The size and checksum of an object as stored, whether or not it is encrypted."""
 
     size: int
     sha256: str
@@ -119,17 +119,17 @@ class Object:
 
 @dataclass(frozen=True)
 class DrillResult:
-    """What a drill found in a restored backup."""
+    """The result of a restore drill."""
 
-    seconds: float  # from the store to an API that serves
+    seconds: float  # from reading the backup until the API server is ready
     revision: int
     hash: int | None  # HashKV at that revision; None if the manifest has none to compare with
     keys: int
     resources: int
-    secrets: int  # that were decrypted
+    secrets: int  # number of Secrets decrypted
     kubernetes: str
     etcd: str
-    steps: dict[str, float] = field(default_factory=dict)  # seconds of each
+    steps: dict[str, float] = field(default_factory=dict)  # step -> seconds
     unread: int = 0  # objects that only the cluster's KMS decrypts
 
 
@@ -142,7 +142,7 @@ class Verification:
 
 @dataclass(frozen=True)
 class Checks:
-    """When a backup was last read back and checked, and when it was last restored by a drill."""
+    """When a backup was last verified, and when it last passed a restore drill."""
 
     verified: Verification | None = None
     proven: Verification | None = None
@@ -150,7 +150,7 @@ class Checks:
 
 @dataclass(frozen=True)
 class Manifest:
-    """What is known of a backup without its key; it holds no secret."""
+    """A backup's metadata. It is not encrypted and contains no plaintext secrets."""
 
     name: str
     cluster: ClusterName
@@ -160,26 +160,26 @@ class Manifest:
     kubernetes: Text
     etcd: Text
     storage_version: Text
-    revision: int  # of the member just before its snapshot began
+    revision: int  # the member's revision just before the snapshot started
     source: Source
     hashes: tuple[Hash, ...]
-    resources: dict[str, int] | None  # keys of each resource; None if they could not be counted
-    newer: int = 0  # revisions that the snapshot may have beyond that, written while it began
+    resources: dict[str, int] | None  # resource -> number of keys; None if they could not be counted
+    newer: int = 0  # later revisions that the snapshot may include, written while it was starting
     snapshot: Object = Object(0, "")
     files: Object = Object(0, "")
     encryption: Literal["recipients", "passphrase", "none"] = "none"
     recipients: tuple[Text, ...] = ()
     identity: str = ""  # the private key of this backup, encrypted with the passphrase
-    without: tuple[Text, ...] = ()  # what was left out, and why
-    nodes: dict[NodeName, Address] = field(default_factory=dict)  # of the control plane
+    without: tuple[Text, ...] = ()  # what was omitted, and why
+    nodes: dict[NodeName, Address] = field(default_factory=dict)  # control-plane nodes
     endpoint: EndpointText = ""
     verified: Verification | None = None  # as in Checks
     proven: Verification | None = None
     schema: Literal[1, 2] = 2  # 1 is read by schema1.py
-    signer: str = ""  # the public key that signed the manifest, which does not say it itself
+    signer: str = ""  # the public key that signed the manifest; never read from the manifest itself
 
     def with_checks(self, checks: Checks) -> "Manifest":
-        """Fill in the newer ones; earlier versions of cpkit wrote theirs into the manifest."""
+        """Keep the newer of each check. Earlier releases recorded checks in the manifest."""
         return replace(
             self, verified=_newest(self.verified, checks.verified), proven=_newest(self.proven, checks.proven)
         )
@@ -190,7 +190,7 @@ class Manifest:
 
     @property
     def uncounted(self) -> bytes:
-        """What the keys begin with that `resources` leaves out; nodes that took backups themselves kept notes there."""
+        """The key prefix that `resources` excludes. Schema 1 backups taken by nodes stored notes under it."""
         return b"/cpkit/" if self.schema == 1 else b""
 
     @property
@@ -199,7 +199,7 @@ class Manifest:
 
     @property
     def objects(self) -> dict[str, Object]:
-        """The objects by their names in the store."""
+        """The backup's objects, by their names in the backup location."""
         if self.schema == 1:
             return {f"{self.name}.{'tar' if self.encryption == 'none' else 'cpkit'}": self.snapshot}
         ending = "" if self.encryption == "none" else ".age"
@@ -207,7 +207,7 @@ class Manifest:
 
 
 def _newest(*checks: Verification | None) -> Verification | None:
-    return max((each for each in checks if each), key=lambda each: each.at, default=None)
+    return max((check for check in checks if check), key=lambda check: check.at, default=None)
 
 
 def to_json(value: Manifest | Checks) -> bytes:
@@ -216,7 +216,7 @@ def to_json(value: Manifest | Checks) -> bytes:
 
 
 def checks_from_json(data: bytes) -> Checks:
-    """Read what is known of checks; nothing, if that is damaged: they can be repeated."""
+    """Parse recorded checks. Invalid data is ignored, because the checks can be repeated."""
     try:
         return TypeAdapter(Checks).validate_json(data)
     except ValidationError:
@@ -229,7 +229,7 @@ def read_json(kind: type[T], data: bytes, name: str) -> T:
     except ValidationError as error:
         first = error.errors()[0]
         place = ".".join(map(str, first["loc"]))
-        raise DamagedBackup(f"{name}{MANIFEST} cannot be read: {place}: {first['msg']}") from None
+        raise DamagedBackup(f"{name}{MANIFEST} is invalid: {place}: {first['msg']}") from None
 
 
 def manifest_from_json(data: bytes, name: str) -> Manifest:
@@ -240,5 +240,5 @@ def manifest_from_json(data: bytes, name: str) -> Manifest:
 
 
 def now() -> datetime:
-    """Return the time, to the second."""
+    """Return the current time, truncated to seconds."""
     return datetime.now(UTC).replace(microsecond=0)

@@ -28,11 +28,11 @@ LATEST = "latest"
 
 @dataclass(frozen=True)
 class Catalog:
-    """What a store holds of one cluster, or of all."""
+    """The backups of one cluster, or of all clusters, in a backup location."""
 
     backups: tuple[Manifest, ...]  # newest first
-    broken: tuple[str, ...] = ()  # manifests that cannot be read, or whose objects are missing or cut off
-    leftovers: tuple[str, ...] = ()  # objects of uploads or deletions that were interrupted
+    broken: tuple[str, ...] = ()  # unreadable manifests, and backups with missing or truncated objects
+    leftovers: tuple[str, ...] = ()  # objects left by interrupted uploads or deletions
 
 
 def read_catalog(store: Store, cluster: str = "") -> Catalog:
@@ -49,7 +49,7 @@ def read_catalog(store: Store, cluster: str = "") -> Catalog:
         except DamagedBackup as error:
             broken.append(error.message)
         except StoreError:
-            if store.exists(name + MANIFEST):  # otherwise somebody has just deleted it
+            if store.exists(name + MANIFEST):  # otherwise someone has just deleted it
                 raise
     leftovers = tuple(sorted(name for name in sizes if name.partition(".")[0] not in names))
     return Catalog(newest_first(backups), (*broken, *format_streams(sizes)), leftovers)
@@ -64,23 +64,23 @@ def _read_complete(store: Store, name: str, sizes: Mapping[str, int]) -> Manifes
 
 
 def _read(store: Store, name: str, existing: Collection[str]) -> Manifest:
-    """Read a manifest, and the checks since then."""
+    """Read a manifest together with its signature and recorded checks."""
     written = store.read(name + MANIFEST, LARGEST_MANIFEST)
     manifest = manifest_from_json(written, name)
 
-    def beside(ending: str) -> bytes:
-        with suppress(DamagedBackup):  # an oversized file is as good as a missing one: it must not hide the backup
+    def read_sidecar(ending: str) -> bytes:
+        with suppress(DamagedBackup):  # treat an oversized file as missing, so that it cannot hide the backup
             if name + ending in existing:
                 return store.read(name + ending, LARGEST_MANIFEST)
         return b""
 
-    manifest = replace(manifest, signer=signer_of(written, beside(SIGNATURE)))
-    checks = beside(CHECKS)
+    manifest = replace(manifest, signer=signer_of(written, read_sidecar(SIGNATURE)))
+    checks = read_sidecar(CHECKS)
     return manifest.with_checks(checks_from_json(checks)) if checks else manifest
 
 
 def write_manifest(store: Store, manifest: Manifest, signing_key: str = "") -> Manifest:
-    """Make a backup exist, signed if there is a key. It is never written again: it may hold the only key."""
+    """Publish a backup, signed if there is a key. The manifest is never rewritten: it may contain the only key."""
     text = to_json(manifest)
     if signing_key:
         store.put(manifest.name + SIGNATURE, sign(text, signing_key))
@@ -90,7 +90,7 @@ def write_manifest(store: Store, manifest: Manifest, signing_key: str = "") -> M
 
 @dataclass(frozen=True)
 class Trust:
-    """Whose backups are believed: those of the keys that the inventory names."""
+    """Decides which backups to trust: those signed by a key in the inventory's backup_signers."""
 
     signers: Collection[str] = ()
     warn: Callable[[str], None] = lambda _: None
@@ -110,7 +110,7 @@ class Trust:
             return newest
         others = (backup for backup in backups if not self.accepts(backup))
         if newer := next((backup for backup in others if newest_first((trusted[0], backup))[0] is backup), None):
-            self.warn(f"{newer.name} is newer, but {self.describe(newer)}: to use it, name it")
+            self.warn(f"{newer.name} is newer, but {self.describe(newer)}; to use it, specify its name")
         return trusted[0]
 
     def describe(self, manifest: Manifest) -> str:
@@ -118,23 +118,23 @@ class Trust:
             return "not signed"
         if manifest.signer in self.signers:
             return "signed by this cluster"
-        return f"signed by {manifest.signer}" + (", which backup_signers does not name" if self.signers else "")
+        return f"signed by {manifest.signer}" + (", which is not in backup_signers" if self.signers else "")
 
 
 def find_backup(store: Store, name: str, cluster: str = "", trust: Trust = Trust()) -> Manifest:
-    """Find a backup by its name, or the latest."""
+    """Find a backup by name, or the latest backup."""
     if name == LATEST:
         backups = read_catalog(store, cluster).backups
         if not backups:
-            raise NoSuchBackup(f"{store} holds no backup{f' of {cluster}' if cluster else ''}")
+            raise NoSuchBackup(f"no backups{f' of {cluster}' if cluster else ''} found in {store}")
         return trust.latest(backups)
     if parse_name(name) is None:
-        raise NoSuchBackup(f"{name!r} is not the name of a backup", hint="List them with: cpkit backup list")
+        raise NoSuchBackup(f"{name!r} is not a backup name", hint="List backups: cpkit backup list")
     name, sizes = name.partition(".")[0], store.sizes()
     if name + MANIFEST not in sizes:
-        incomplete = any(each.startswith(f"{name}.") for each in sizes)
+        incomplete = any(stored.startswith(f"{name}.") for stored in sizes)
         why = ": its upload was interrupted" if incomplete else ""
-        raise NoSuchBackup(f"{store} holds no backup {name}{why}", hint="List them with: cpkit backup list")
+        raise NoSuchBackup(f"backup {name} not found in {store}{why}", hint="List backups: cpkit backup list")
     manifest = _read(store, name, sizes)
     if not trust.accepts(manifest):
         trust.warn(f"{name} is {trust.describe(manifest)}: anyone with write access to {store} could have created it")
@@ -144,7 +144,7 @@ def find_backup(store: Store, name: str, cluster: str = "", trust: Trust = Trust
 def record_check(
     store: Store, manifest: Manifest, verified: Verification, proven: Verification | None = None
 ) -> Manifest:
-    """Note beside the manifest when a backup was verified, and restored by a drill."""
+    """Record when a backup was verified and drilled, in a file next to its manifest."""
     current = _read(store, manifest.name, store.sizes())
     checks = Checks(verified, proven or current.proven)
     store.put(manifest.name + CHECKS, to_json(checks))
@@ -152,24 +152,25 @@ def record_check(
 
 
 def delete_backup(store: Store, manifest: Manifest) -> None:
-    """Delete the manifest first, so that an interrupted deletion leaves nothing that is listed."""
-    followed = streams(store.sizes()).get(manifest.name, []) if manifest.schema == 1 else []
-    beside = (manifest.name + CHECKS, manifest.name + SIGNATURE)
-    for name in (manifest.name + MANIFEST, *manifest.objects, *beside, *followed):
+    """Delete a backup. The manifest goes first, so that a partly deleted backup is never listed."""
+    stream_objects = streams(store.sizes()).get(manifest.name, []) if manifest.schema == 1 else []
+    sidecars = (manifest.name + CHECKS, manifest.name + SIGNATURE)
+    for name in (manifest.name + MANIFEST, *manifest.objects, *sidecars, *stream_objects):
         store.delete(name)
 
 
 def newest_first(backups: Iterable[Manifest]) -> tuple[Manifest, ...]:
-    """Sort by revision, so that a wrong clock does not hide the newest.
+    """Sort by revision, so that a wrong clock does not hide the newest backup.
 
-    Revisions compare within one cluster only: of two with the same name, the one backed up last counts as newer.
+    Revisions are comparable only within one etcd cluster. If two clusters share a name, the one that was backed up last
+    counts as newer.
     """
     latest: dict[str, datetime] = {}
     backups = list(backups)
-    for each in backups:
-        latest[each.cluster_id] = max(each.created, latest.get(each.cluster_id, each.created))
+    for backup in backups:
+        latest[backup.cluster_id] = max(backup.created, latest.get(backup.cluster_id, backup.created))
 
-    def key(each: Manifest) -> tuple[datetime, str, int, datetime]:
-        return latest[each.cluster_id], each.cluster_id, each.revision, each.created
+    def key(backup: Manifest) -> tuple[datetime, str, int, datetime]:
+        return latest[backup.cluster_id], backup.cluster_id, backup.revision, backup.created
 
     return tuple(sorted(backups, key=key, reverse=True))

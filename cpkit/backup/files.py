@@ -17,7 +17,7 @@ UNITS = tuple(
 )
 SETTINGS = tuple(f"/etc/kubernetes/{name}.yaml" for name in ("admission", "audit-policy", "authentication"))
 NODE_FILES = (*SHARED_FILES, SERVICE_ACCOUNT_PUBLIC, *UNITS, *SETTINGS)
-SNAPSHOT_DIGEST = "snapshot.sha256"  # of the stored snapshot: the manifest, which is not encrypted, proves nothing
+SNAPSHOT_DIGEST = "snapshot.sha256"  # ties the snapshot to this archive; the unencrypted manifest can be forged
 LARGEST_FILE = 1 << 20
 SECRET = re.compile(
     rb"(^|[\s{,\"'])\w*(pass|password|secret|token|client-key-data)[\"']?\s*:\s*\S|PRIVATE KEY-----",
@@ -26,7 +26,7 @@ SECRET = re.compile(
 
 
 def archive_name(path: str) -> str:
-    """Name a node's file as it is called in a backup."""
+    """Return the name that a node's file has in a backup."""
     if path == ENCRYPTION:
         return "encryption.yaml"
     if path.startswith(f"{PKI}/"):
@@ -41,10 +41,10 @@ def is_secret(name: str) -> bool:
 
 
 def inventory_files(hosts: Path) -> Iterator[tuple[str, bytes]]:
-    """Read the hosts file, and the group_vars and host_vars beside it."""
+    """Read the hosts file, and the group_vars and host_vars next to it."""
     yield f"inventory/{hosts.name}", hosts.read_bytes()
-    for folder in ("group_vars", "host_vars"):
-        for path in sorted((hosts.parent / folder).rglob("*")):
+    for directory in ("group_vars", "host_vars"):
+        for path in sorted((hosts.parent / directory).rglob("*")):
             if path.is_file() and not path.name.startswith(".") and path.stat().st_size <= LARGEST_FILE:
                 yield f"inventory/{path.relative_to(hosts.parent)}", path.read_bytes()
 
@@ -66,27 +66,27 @@ def pack(files: Mapping[str, bytes]) -> bytes:
 
 
 def unpack(data: bytes) -> dict[str, bytes]:
-    """Read the files of an archive into memory; DamagedBackup if it is none, or has what cpkit never packs."""
+    """Unpack an archive in memory. Raise DamagedBackup if it is invalid or contains anything but regular files."""
     try:
         with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as archive:
             members = archive.getmembers()
-            if strange := next((each for each in members if not each.isreg() or each.issparse()), None):
-                raise DamagedBackup(f"the archive of keys and settings has {strange.name!r}, which is no plain file")
-            found = {member.name: archive.extractfile(member) for member in members}
-            return {name: file.read() for name, file in found.items() if file}
+            if irregular := next((entry for entry in members if not entry.isreg() or entry.issparse()), None):
+                raise DamagedBackup(f"{irregular.name!r} in the backup's file archive is not a regular file")
+            streams = {member.name: archive.extractfile(member) for member in members}
+            return {name: file.read() for name, file in streams.items() if file}
     except (tarfile.TarError, EOFError) as error:
-        raise DamagedBackup(f"the archive of keys and settings is damaged: {error}") from None
+        raise DamagedBackup(f"the backup's file archive is damaged: {error}") from None
 
 
 def require_consistent_files(files: Mapping[str, bytes], snapshot: Snapshot, node: str) -> None:
-    """Refuse to back up CAs that differ between nodes or do not fit their keys: they would restore nothing."""
+    """Refuse to back up CAs that differ between nodes or do not match their keys. They could not be restored."""
     digests = {name: facts.host.files for name, facts in snapshot.control_plane.items() if facts.host}
-    for path, mine in digests.get(node, {}).items():
-        other = next((name for name, held in digests.items() if held.get(path, mine) != mine), None)
+    for path, digest in digests.get(node, {}).items():
+        other = next((name for name, theirs in digests.items() if theirs.get(path, digest) != digest), None)
         if other:
             raise Refused(
-                f"{node} and {other} hold different {path}",
-                hint="A backup of one would not restore the other. See: cpkit health",
+                f"{path} differs between {node} and {other}",
+                hint="A backup of one node could not restore the other. See: cpkit health",
             )
     try:
         require_matching_keys({path: files[path].decode() for path in SHARED_FILES if path in files})

@@ -1,4 +1,4 @@
-"""Keys for backups, and encryption in the age format, so that `age --decrypt` reads a backup without cpkit."""
+"""Backup keys, and encryption in the age format, so that `age --decrypt` can read a backup without cpkit."""
 
 import os
 import re
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 LARGEST_KEY_FILE = 1 << 20
-HOW_TO_MAKE = "Make a key with: cpkit backup key FILE. It prints the recipient."
+HOW_TO_GENERATE = "To generate a key pair and print its recipient: cpkit backup key FILE"
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class Identities:
     """Private keys, as the text of an age identity file or of an SSH private key."""
 
     text: str = field(repr=False)
-    name: str  # the file's, for messages
+    name: str  # the file name, for messages
 
 
 EncryptWith = Passphrase | Recipients | None  # None: not encrypted
@@ -48,13 +48,13 @@ DecryptWith = Passphrase | Identities | None
 
 
 def recipients(lines: Sequence[str]) -> Recipients:
-    """Check public keys and drop duplicates, comments and empty lines."""
-    found = tuple(dict.fromkeys(line.strip() for line in lines if line.strip() and not line.strip().startswith("#")))
-    for key in found:
+    """Validate public keys, and drop duplicates, comments, and empty lines."""
+    keys = tuple(dict.fromkeys(line.strip() for line in lines if line.strip() and not line.strip().startswith("#")))
+    for key in keys:
         _parse_recipient(key)
-    if not found:
-        raise UsageError("no recipient is given", hint=HOW_TO_MAKE)
-    return Recipients(found)
+    if not keys:
+        raise UsageError("no recipient specified", hint=HOW_TO_GENERATE)
+    return Recipients(keys)
 
 
 def _parse_recipient(key: str) -> "Public":
@@ -67,8 +67,8 @@ def _parse_recipient(key: str) -> "Public":
             return pyrage.ssh.Recipient.from_str(key)
         return pyrage.x25519.Recipient.from_str(key)
     except pyrage.RecipientError as error:
-        shown = repr(key) if key.startswith(("age1", "ssh-")) else "what is given"  # it may be a part of a private key
-        raise UsageError(f"{shown} is not a recipient: {error}", hint=HOW_TO_MAKE) from None
+        shown = repr(key) if key.startswith(("age1", "ssh-")) else "the value"  # it may be part of a private key
+        raise UsageError(f"{shown} is not a valid recipient: {error}", hint=HOW_TO_GENERATE) from None
 
 
 def _parse_identities(identities: Identities) -> "list[Private]":
@@ -85,17 +85,17 @@ def _parse_identities(identities: Identities) -> "list[Private]":
 
 
 def publics(identities: Identities) -> tuple[str, ...]:
-    """Return the recipients that belong to private keys; SSH keys do not tell theirs here."""
-    found = tuple(str(each.to_public()) for each in _parse_identities(identities) if hasattr(each, "to_public"))
-    if not found:
-        raise UsageError(f"the public key of {identities.name} is unknown", hint=HOW_TO_MAKE)
-    return found
+    """Return the recipients for age private keys. pyrage cannot derive them from SSH keys."""
+    public_keys = tuple(str(key.to_public()) for key in _parse_identities(identities) if hasattr(key, "to_public"))
+    if not public_keys:
+        raise UsageError(f"cannot derive the public key from {identities.name}", hint=HOW_TO_GENERATE)
+    return public_keys
 
 
 def read_identities(path: Path) -> Identities:
     identities = Identities(_read(path), str(path))
     if not _parse_identities(identities):
-        raise UsageError(f"{path} holds no private key", hint=HOW_TO_MAKE)
+        raise UsageError(f"{path} contains no private key", hint=HOW_TO_GENERATE)
     return identities
 
 
@@ -107,7 +107,7 @@ def read_passphrase(path: Path) -> Passphrase:
     """Read the first line of a file."""
     text = _read(path).split("\n", 1)[0].rstrip("\r")
     if not text:
-        raise UsageError(f"{path} holds no passphrase in its first line")
+        raise UsageError(f"the first line of {path} contains no passphrase")
     return Passphrase(text)
 
 
@@ -122,7 +122,7 @@ def make_identity(path: Path) -> str:
     except FileExistsError:
         raise UsageError(f"{path} already exists; not overwritten", hint="Choose another name.") from None
     except OSError as error:
-        raise BackupError(f"{path} cannot be written: {error.strerror}") from error
+        raise BackupError(f"cannot write {path}: {error.strerror}") from error
     with os.fdopen(descriptor, "w", encoding="ascii") as file:
         file.write(f"# public key: {recipient}\n{identity}\n")
         file.flush()
@@ -131,7 +131,7 @@ def make_identity(path: Path) -> str:
 
 
 def label(key: str) -> str:
-    """Shorten a public key: SSH keys to their kind and comment."""
+    """Shorten a public key for display. SSH keys are reduced to their type and comment."""
     match = re.match(r"(ssh-\S+) \S+(?: (.+))?", key)
     return f"{match[1]} {match[2] or ''}".strip() if match else key
 
@@ -141,17 +141,17 @@ def _read(path: Path) -> str:
         with path.expanduser().open("rb") as file:
             data = file.read(LARGEST_KEY_FILE + 1)
         if len(data) > LARGEST_KEY_FILE:
-            raise UsageError(f"{path} is larger than any file of keys")
-        # Editors on Windows mark the encoding at the beginning.
+            raise UsageError(f"{path} is too large to be a key file")
+        # Windows editors add a byte order mark.
         return data.decode("utf-16" if data[:2] in {b"\xff\xfe", b"\xfe\xff"} else "utf-8-sig")
     except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from error
+        raise UsageError(f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError:
         raise UsageError(f"{path} is not a text file") from None
 
 
 def key_to_texts(key: DecryptWith) -> dict[str, str]:
-    """Prepare a key for another process."""
+    """Serialize a key for a child process."""
     if key is None:
         return {}
     return {"passphrase": key.text} if isinstance(key, Passphrase) else {"identities": key.text, "name": key.name}
@@ -164,27 +164,27 @@ def key_from_texts(texts: Mapping[str, str]) -> DecryptWith:
 
 
 def encryption_keys(key: Passphrase | Recipients) -> "tuple[list[Public], str]":
-    """Return what to encrypt to, and for a passphrase the private key, encrypted with it.
+    """Return the keys to encrypt to and, for a passphrase, the private key encrypted with that passphrase.
 
-    age derives a key from a passphrase only for what fits into memory, so a backup gets a key pair of its own.
+    pyrage encrypts with a passphrase only in memory, so each such backup gets its own key pair.
     """
     import pyrage
 
     if isinstance(key, Recipients):
-        return [_parse_recipient(each) for each in key.keys], ""
+        return [_parse_recipient(recipient) for recipient in key.keys], ""
     identity = pyrage.x25519.Identity.generate()
     return [identity.to_public()], pyrage.passphrase.encrypt(str(identity).encode(), key.text, armored=True).decode()
 
 
 def require_encrypted(manifest: Manifest, key: DecryptWith) -> None:
-    """Refuse a backup in clear where a key was given: whoever can write to the store can put one there."""
+    """Refuse an unencrypted backup if a key was given. Anyone with write access could have planted it."""
     if key and manifest.encryption == "none":
-        hint = "See the others: cpkit backup list. If this one is yours: --allow-unencrypted"
-        raise UsageError(f"{manifest.name} is not encrypted, so anybody may have written it", hint=hint)
+        hint = "List the other backups with cpkit backup list. If you trust this one, pass --allow-unencrypted."
+        raise UsageError(f"{manifest.name} is not encrypted, so anyone could have written it", hint=hint)
 
 
 def decryption_keys(manifest: Manifest, key: DecryptWith) -> "list[Private]":
-    """Return the private keys for a backup; WrongKey if another kind of key is needed, or the passphrase is wrong."""
+    """Return the private keys for a backup. Raise WrongKey for the wrong kind of key or a wrong passphrase."""
     require_encrypted(manifest, key)
     if manifest.encryption == "none":
         return []
@@ -200,7 +200,7 @@ def decryption_keys(manifest: Manifest, key: DecryptWith) -> "list[Private]":
 
 
 class ChunkReader:
-    """Read what an iterator yields."""
+    """Adapts an iterator of chunks to a readable stream."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks, self._rest = iter(chunks), b""
@@ -216,7 +216,7 @@ class ChunkReader:
 
 
 class _Stream:
-    """Remembers why a stream failed: pyrage tells only the text of an error, and nothing of one in the last write."""
+    """Records a stream's first error. pyrage keeps only the message, and drops errors in the last write."""
 
     def __init__(self, stream: Any) -> None:
         self._stream = stream
@@ -245,21 +245,21 @@ def encrypt(source: Readable, target: Writable, keys: "Sequence[Public]") -> Non
     """Encrypt a stream to public keys; without any, copy it."""
     problem = _convert("encrypt_io", source, target, keys)
     if problem:
-        raise BackupError(f"the backup cannot be encrypted: {problem}")
+        raise BackupError(f"cannot encrypt the backup: {problem}")
 
 
 def decrypt(source: Readable, target: Writable, keys: "Sequence[Private]", name: str) -> None:
-    """Decrypt a stream; what was written may be used only after this has returned."""
+    """Decrypt a stream. The output must not be used until this returns."""
     problem = _convert("decrypt_io", source, target, keys)
     if "no matching keys" in problem.lower():
-        hint = "Pass the private key of one of its recipients. See them with: cpkit backup show"
+        hint = "Pass the private key of one of its recipients. To list them: cpkit backup show"
         raise WrongKey(f"the private key does not decrypt {name}", hint=hint)
     if problem:
         raise DamagedBackup(f"{name} is damaged: {problem}")
 
 
 def _convert(method: str, source: Readable, target: Writable, keys: Sequence[object]) -> str:
-    """Run a function of pyrage; returns its complaint, or raises what went wrong at either end."""
+    """Run a pyrage function and return its error message. Errors of either stream are raised instead."""
     import pyrage
 
     if not keys:
@@ -274,6 +274,6 @@ def _convert(method: str, source: Readable, target: Writable, keys: Sequence[obj
     for end in ends:
         if end.error:
             raise end.error
-    if problem.startswith("KeyboardInterrupt"):  # it struck between two lines of _Stream
+    if problem.startswith("KeyboardInterrupt"):  # Ctrl-C arrived outside the try block in _Stream
         raise KeyboardInterrupt
     return problem

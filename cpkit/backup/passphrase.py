@@ -1,6 +1,6 @@
-"""Decrypt what age encrypted with a passphrase: https://age-encryption.org/v1.
+"""Decrypt passphrase-encrypted age files: https://age-encryption.org/v1.
 
-pyrage does it only in memory, and refuses what a machine wrote that is much faster than this one, or less busy.
+pyrage does this only in memory, and rejects files whose work factor was chosen on a much faster or less busy machine.
 """
 
 import base64
@@ -21,7 +21,7 @@ HEADER = re.compile(
     rb"(age-encryption\.org/v1\n-> scrypt (%b{22}) ([1-9]\d)\n(%b{43})\n---) (%b{43})\n" % ((rb"[A-Za-z0-9+/]",) * 3)
 )
 HEADER_SIZE, NONCE_SIZE, CHUNK_SIZE = 150, 16, (1 << 16) + 16
-MOST_WORK = 22  # which takes 4 GiB; age has the same limit
+MAX_WORK = 22  # scrypt work factor that needs 4 GiB; age has the same limit
 
 
 class Readable(Protocol):
@@ -33,7 +33,7 @@ class Writable(Protocol):
 
 
 def unarmored(text: str) -> bytes:
-    """Take away the lines around, and the encoding of, an age file that is text; nothing is left of another text."""
+    """Decode an ASCII-armored age file. Return b"" if the text is not valid."""
     try:
         return base64.b64decode("".join(line for line in text.splitlines() if not line.startswith("-----")))
     except ValueError:
@@ -41,14 +41,14 @@ def unarmored(text: str) -> bytes:
 
 
 def decrypt_with_passphrase(source: Readable, target: Writable, passphrase: str, name: str) -> None:
-    """Decrypt a stream; what was written may be used only after this has returned."""
+    """Decrypt a stream. The output must not be used until this returns."""
     header = HEADER.fullmatch(_read(source, HEADER_SIZE))
     if not header:
-        raise DamagedBackup(f"{name} is damaged: it does not begin as a file that is encrypted with a passphrase")
+        raise DamagedBackup(f"{name} is damaged: it lacks the header of a passphrase-encrypted age file")
     work = int(header[3])
-    if work > MOST_WORK:
-        raise DamagedBackup(f"{name} wants 2^{work} rounds for its passphrase, more than the 2^{MOST_WORK} of age")
-    salt, wrapped, mac = (base64.b64decode(each + b"=" * (-len(each) % 4)) for each in header.group(2, 4, 5))
+    if work > MAX_WORK:
+        raise DamagedBackup(f"{name} needs 2^{work} scrypt rounds, more than age's limit of 2^{MAX_WORK}")
+    salt, wrapped, mac = (base64.b64decode(field + b"=" * (-len(field) % 4)) for field in header.group(2, 4, 5))
     scrypt = Scrypt(salt=b"age-encryption.org/v1/scrypt" + salt, length=32, n=1 << work, r=8, p=1)
     try:
         secret = scrypt.derive(passphrase.encode())
@@ -56,13 +56,13 @@ def decrypt_with_passphrase(source: Readable, target: Writable, passphrase: str,
     except InvalidTag:
         raise WrongKey(f"the passphrase does not decrypt {name}") from None
     if not hmac.compare_digest(hmac.digest(_derive(file_key, b"header"), header[1], "sha256"), mac):
-        raise DamagedBackup(f"{name} is damaged: its header was changed")
+        raise DamagedBackup(f"{name} is damaged: its header was modified")
     cipher = ChaCha20Poly1305(_derive(file_key, b"payload", _read(source, NONCE_SIZE)))
     try:
         for number, (chunk, last) in enumerate(_chunks(source)):
             target.write(cipher.decrypt(number.to_bytes(11, "big") + bytes([last]), chunk, None))
     except InvalidTag:
-        raise DamagedBackup(f"{name} is damaged: it was changed, or is cut off") from None
+        raise DamagedBackup(f"{name} is damaged: it was modified or truncated") from None
 
 
 def _derive(file_key: bytes, purpose: bytes, salt: bytes | None = None) -> bytes:
@@ -70,7 +70,7 @@ def _derive(file_key: bytes, purpose: bytes, salt: bytes | None = None) -> bytes
 
 
 def _chunks(source: Readable) -> Iterator[tuple[bytes, bool]]:
-    """Read the encrypted chunks, and whether each is the last."""
+    """Yield each encrypted chunk, and whether it is the last."""
     chunk = _read(source, CHUNK_SIZE)
     while chunk:
         following = _read(source, CHUNK_SIZE)
@@ -79,7 +79,7 @@ def _chunks(source: Readable) -> Iterator[tuple[bytes, bool]]:
 
 
 def _read(source: Readable, size: int) -> bytes:
-    """Read as many bytes, or what is left."""
+    """Read `size` bytes, or fewer at the end of the stream."""
     data = b""
     while len(data) < size and (more := source.read(size - len(data))):
         data += more

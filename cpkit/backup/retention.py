@@ -13,7 +13,7 @@ from cpkit.backup.catalog import Trust, newest_first
 
 @dataclass(frozen=True)
 class Retention:
-    """How many backups to keep: the newest ones, and the newest one of each day, week and month."""
+    """How many backups to keep: the newest ones, and the newest of each day, week, and month."""
 
     last: int = 0
     daily: int = 0
@@ -31,24 +31,24 @@ PERIODS = {"daily": "%Y-%m-%d", "weekly": "%G-W%V", "monthly": "%Y-%m"}
 def reasons_to_keep(backups: Iterable[Manifest], retention: Retention) -> list[tuple[Manifest, list[str]]]:
     """List backups, newest first, with the reasons to keep each.
 
-    The newest one, and the newest one that a drill has restored, are always kept.
+    The newest backup and the newest backup that passed a drill are always kept.
     """
     ordered = newest_first(backups)
-    reasons: dict[str, list[str]] = {each.name: [] for each in ordered}
+    reasons: dict[str, list[str]] = {backup.name: [] for backup in ordered}
 
     def keep(kept: Sequence[Manifest], reason: str) -> None:
-        for each in kept:
-            reasons[each.name].append(reason)
+        for backup in kept:
+            reasons[backup.name].append(reason)
 
     keep(ordered[: retention.last], "last")
     for rule, period in PERIODS.items():
         newest: dict[str, Manifest] = {}
-        for each in ordered:
-            newest.setdefault(each.created.astimezone(UTC).strftime(period), each)
+        for backup in ordered:
+            newest.setdefault(backup.created.astimezone(UTC).strftime(period), backup)
         keep([newest[name] for name in sorted(newest, reverse=True)[: getattr(retention, rule)]], rule)
     keep(ordered[:1], "newest")
-    keep([each for each in ordered if each.proven][:1], "newest drilled")
-    return [(each, reasons[each.name]) for each in ordered]
+    keep([backup for backup in ordered if backup.proven][:1], "newest drilled")
+    return [(backup, reasons[backup.name]) for backup in ordered]
 
 
 def apply_retention(
@@ -68,5 +68,5 @@ def apply_retention(
 
 
 def interrupted_uploads(leftovers: Iterable[str], now: datetime, age: timedelta) -> tuple[str, ...]:
-    """Select the leftovers that are too old to belong to a backup that is being taken."""
+    """Select the leftovers that are too old to belong to a backup in progress."""
     return tuple(name for name in leftovers if (parsed := parse_name(name)) and now - parsed.created > age)

@@ -1,7 +1,7 @@
-"""Read backups of schema 1, which cpkit wrote before it stored the snapshot apart from the keys and settings.
+"""Read schema 1 backups, from before cpkit stored the snapshot separately from the keys and configuration.
 
-Such a backup is one archive, NAME.cpkit (NAME.tar if it is not encrypted), with the small files first, then the
-snapshot, and manifest.json last. NAME.json describes it from outside, and has other fields than a manifest of today.
+Such a backup is one archive, NAME.cpkit (NAME.tar if unencrypted). It contains the small files, then the snapshot, and
+then manifest.json. NAME.json describes the archive, with different fields than the current manifest.
 """
 
 import hashlib
@@ -36,7 +36,7 @@ from cpkit.inventory.spec import Name as ClusterName
 from cpkit.inventory.validators import NodeName
 
 SNAPSHOT, MANIFEST = "snapshot.db", "manifest.json"
-ALL = "(all)"  # stands for every resource, until the archive is read
+ALL = "(all)"  # placeholder for the per-resource counts until the archive is read
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class _Proof:
 
 @dataclass(frozen=True)
 class _Sidecar:
-    """What NAME.json says."""
+    """The contents of NAME.json."""
 
     name: str
     size: int
@@ -78,7 +78,7 @@ class _Part:
 
 @dataclass(frozen=True)
 class _Inside:
-    """What manifest.json says beside the same."""
+    """The contents of manifest.json inside the archive."""
 
     cluster: ClusterName
     created: datetime
@@ -93,36 +93,36 @@ class _Inside:
 
 
 def manifest_from_json(data: bytes, name: str) -> Manifest:
-    """Read the manifest of a backup of any schema; of schema 1, what only the archive tells comes with reading that."""
+    """Parse a manifest of any schema. For schema 1, some fields stay empty until the archive is read."""
     try:
-        earlier = json.loads(data)["schema"] == 1
+        is_schema1 = json.loads(data)["schema"] == 1
     except (ValueError, LookupError, TypeError, RecursionError):
-        earlier = False
-    if not earlier:
+        is_schema1 = False
+    if not is_schema1:
         return archive.manifest_from_json(data, name)
-    found = read_json(_Sidecar, data, name)
-    if found.name != name:
-        raise DamagedBackup(f"{name}{archive.MANIFEST} belongs to another backup, {found.name}")
-    checks = [Verification(each.at, each.by, each.receipt) for each in found.verified]
+    sidecar = read_json(_Sidecar, data, name)
+    if sidecar.name != name:
+        raise DamagedBackup(f"{name}{archive.MANIFEST} belongs to another backup, {sidecar.name}")
+    checks = [Verification(proof.at, proof.by, proof.receipt) for proof in sidecar.verified]
     return Manifest(
-        name=found.name,
-        cluster=found.cluster,
-        cluster_id=found.cluster_id,
-        created=found.created,
+        name=sidecar.name,
+        cluster=sidecar.cluster,
+        cluster_id=sidecar.cluster_id,
+        created=sidecar.created,
         cpkit="",
-        kubernetes=found.kubernetes,
-        etcd=found.etcd,
-        storage_version=found.storage_version,
-        revision=found.revision,
-        source=Source(found.node, "", leader=False, quorum=found.quorum, reason=""),
+        kubernetes=sidecar.kubernetes,
+        etcd=sidecar.etcd,
+        storage_version=sidecar.storage_version,
+        revision=sidecar.revision,
+        source=Source(sidecar.node, "", leader=False, quorum=sidecar.quorum, reason=""),
         hashes=(),
-        resources=None if found.keys is None else {ALL: found.keys},
-        snapshot=Object(found.size, found.sha256),
-        encryption=found.encryption,
-        recipients=found.recipients,
-        nodes=found.nodes,
-        verified=max(checks, key=lambda each: each.at, default=None),
-        proven=next((each for each in checks if each.drill), None),
+        resources=None if sidecar.keys is None else {ALL: sidecar.keys},
+        snapshot=Object(sidecar.size, sidecar.sha256),
+        encryption=sidecar.encryption,
+        recipients=sidecar.recipients,
+        nodes=sidecar.nodes,
+        verified=max(checks, key=lambda check: check.at, default=None),
+        proven=next((check for check in checks if check.drill), None),
         schema=1,
     )
 
@@ -141,11 +141,11 @@ def check_contents(manifest: Manifest, files: dict[str, bytes], snapshot: Object
     """Check the contents against the archive's manifest.json. Return the completed manifest and the other files."""
     [name], files = manifest.objects, dict(files)
     inside = read_json(_Inside, files.pop(MANIFEST, b""), name)
-    held = {each: Object(len(data), hashlib.sha256(data).hexdigest()) for each, data in files.items()}
-    if held | {SNAPSHOT: snapshot} != {each.name: Object(each.size, each.sha256) for each in inside.parts}:
-        raise DamagedBackup(f"{name} does not hold the files that its {MANIFEST} names")
+    actual = {path: Object(len(data), hashlib.sha256(data).hexdigest()) for path, data in files.items()}
+    if actual | {SNAPSHOT: snapshot} != {part.name: Object(part.size, part.sha256) for part in inside.parts}:
+        raise DamagedBackup(f"{name} does not contain the files listed in its {MANIFEST}")
     if str(archive.Name(inside.cluster, inside.created, inside.revision)) != manifest.name:
-        raise DamagedBackup(f"{name} holds another backup")
+        raise DamagedBackup(f"{name} contains a different backup")
     full = replace(
         manifest,
         cpkit=inside.cpkit,
@@ -159,15 +159,15 @@ def check_contents(manifest: Manifest, files: dict[str, bytes], snapshot: Object
 
 
 class _Archive:
-    """Take a tar apart while it is written: the snapshot is passed on, and the other files stay a tar."""
+    """Splits a tar stream as it is written: the snapshot is forwarded, and the other files are kept as a tar."""
 
     LARGEST = 256 << 20  # bytes of the other files
 
     def __init__(self, snapshot: Writable) -> None:
         self.others = BytesIO()
         self._snapshot, self._in_snapshot = snapshot, False
-        self._size, self._left = 0, 0  # of the file that arrives now; what is left of it, in whole blocks
-        self._rest = b""  # of a block
+        self._size, self._left = 0, 0  # bytes left of the current file, without and with padding
+        self._rest = b""  # an incomplete block
 
     def write(self, data: bytes, /) -> None:
         data = self._rest + data
@@ -198,24 +198,24 @@ class _Archive:
 
     def _keep(self, data: bytes) -> None:
         if self.others.tell() > self.LARGEST:
-            raise DamagedBackup(f"the archive has more than {self.LARGEST >> 20} MiB beside the snapshot")
+            raise DamagedBackup(f"the archive has more than {self.LARGEST >> 20} MiB besides the snapshot")
         self.others.write(data)
 
 
 def streams(names: Collection[str]) -> dict[str, list[str]]:
-    """Find what `cpkit backup stream` has left in a store, by the backups that it followed."""
-    found: dict[str, list[str]] = {}
+    """Find the objects left by the removed `cpkit backup stream`, grouped by the backup that they follow."""
+    objects: dict[str, list[str]] = {}
     for name in sorted(names):
         base, _, ending = name.partition(".")
         if re.fullmatch(r"(\d{8}-r\d+-\d+\.seg)|stream|streamkey", ending) and base + archive.MANIFEST in names:
-            found.setdefault(base, []).append(name)
-    return found
+            objects.setdefault(base, []).append(name)
+    return objects
 
 
 def format_streams(names: Collection[str]) -> list[str]:
-    """Say what to do with streams: they had gaps after a key was rotated, so they are not read."""
+    """Explain what to do with streams. They had gaps after a key rotation, so cpkit does not read them."""
     return [
-        f"{base} is whole, but the {len(found)} objects of a stream after it ({found[0]}, …) are not read. "
-        f"Take a new backup. They are deleted with this one: cpkit backup delete {base}"
-        for base, found in streams(names).items()
+        f"{base} is complete, but the {len(objects)} stream objects that follow it ({objects[0]}, …) are ignored. "
+        f"Take a new backup. To delete the old backup and its stream: cpkit backup delete {base}"
+        for base, objects in streams(names).items()
     ]

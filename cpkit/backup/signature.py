@@ -1,7 +1,7 @@
-"""Who wrote a backup: a signature of its manifest, which has the digests of all else.
+"""Sign a backup's manifest, which contains the checksums of its other objects.
 
-A backup is encrypted to a public key, so anybody can make one who can write to the store. Each cluster has a signing
-key of its own on its control-plane nodes. The inventory names its public half.
+Backups are encrypted to a public key, so anyone with write access to the backup location can create one. Each cluster
+therefore has a signing key on its control-plane nodes, and the inventory lists the public key.
 """
 
 import json
@@ -17,27 +17,27 @@ from cryptography.hazmat.primitives.serialization import (
 
 from cpkit.pki.certificates import signing_key_from_pem
 
-CHANGING = ("verified", "proven")  # earlier versions of cpkit write these into the manifest after each check
+CHANGING = ("verified", "proven")  # not signed: earlier releases update these in the manifest after each check
 
 
 def public_half(signing_key: str) -> str:
-    """The public key of a private one in PEM, as `ssh-ed25519 AAAA…`."""
+    """Return the public key for a PEM private key, as `ssh-ed25519 AAAA…`."""
     return signing_key_from_pem(signing_key).public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
 
 
 def sign(manifest: bytes, signing_key: str) -> bytes:
-    """Sign a manifest, as it is in the store."""
+    """Sign a manifest in its stored form."""
     signature = b64encode(signing_key_from_pem(signing_key).sign(_statement(manifest))).decode()
     return (json.dumps({"signer": public_half(signing_key), "signature": signature}, indent=2) + "\n").encode()
 
 
 def signer_of(manifest: bytes, signature: bytes) -> str:
-    """The public key that has signed a manifest; "" if the signature is not of this manifest."""
+    """Return the public key that signed a manifest, or "" if the signature is not valid for it."""
     try:
-        told = json.loads(signature)
-        key = load_ssh_public_key(told["signer"].encode())
+        fields = json.loads(signature)
+        key = load_ssh_public_key(fields["signer"].encode())
         if isinstance(key, Ed25519PublicKey):
-            key.verify(b64decode(told["signature"]), _statement(manifest))
+            key.verify(b64decode(fields["signature"]), _statement(manifest))
             return key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError, InvalidSignature, UnsupportedAlgorithm):
         pass

@@ -1,4 +1,4 @@
-"""Where backups are kept: a directory, an SFTP server or an S3 bucket; which there are, and which may be deleted."""
+"""Backup locations: a local directory, an SFTP server, or an S3 bucket."""
 
 import errno
 import hashlib
@@ -29,17 +29,17 @@ S3_OPTIONS = ("endpoint", "region", "profile")
 
 
 class StoreError(BackupError):
-    """The store cannot be reached, refuses, or is full."""
+    """The backup location is unreachable, denies access, or is full."""
 
 
 @dataclass(frozen=True)
 class Store:
-    """The objects right below one path of a file system."""
+    """A backup location: the objects directly under one path of a file system."""
 
     location: str
     fs: "AbstractFileSystem"
     root: str
-    errors: tuple[type[Exception], ...]  # that the file system raises
+    errors: tuple[type[Exception], ...]  # the exceptions that the file system raises
 
     def __str__(self) -> str:
         return self.location
@@ -49,7 +49,7 @@ class Store:
         return "s3" in self.fs.protocol
 
     def require_writable_place(self) -> None:
-        """Fail if nothing can be stored here: before a cluster is read for it."""
+        """Fail early if the location is unusable, before any data is read from the cluster."""
         if self.in_s3:
             self.sizes()
         else:
@@ -76,7 +76,7 @@ class Store:
 
     @contextmanager
     def create(self, name: str) -> Iterator[IO[bytes]]:
-        """Write an object; what an error leaves of it is for the caller to delete."""
+        """Open an object for writing. After an error, the caller must delete the partial object."""
         with self._translate_errors():
             self._make_directory()
             with self.fs.open(self._path(name), "wb") as file:
@@ -89,11 +89,11 @@ class Store:
                     os.fsync(file.fileno())
 
     def read(self, name: str, limit: int) -> bytes:
-        """Read an object that may have so many bytes."""
+        """Read an object of at most `limit` bytes."""
         with self.open(name) as file:
             data = file.read(limit + 1)
         if len(data) > limit:
-            raise DamagedBackup(f"{name} is larger than {limit >> 20} MiB, so it is none of cpkit's")
+            raise DamagedBackup(f"{name} is larger than {limit >> 20} MiB, so cpkit did not write it")
         return data
 
     def exists(self, name: str) -> bool:
@@ -101,8 +101,8 @@ class Store:
             return bool(self.fs.exists(self._path(name)))
 
     def put(self, name: str, data: bytes) -> None:
-        """Write a small object, whole or not at all."""
-        if self.in_s3:  # where an upload is visible only once it is whole
+        """Write a small object atomically."""
+        if self.in_s3:  # S3 uploads are atomic
             with self._translate_errors():
                 self.fs.pipe_file(self._path(name), data)
             return
@@ -121,10 +121,10 @@ class Store:
     def _require_content(self, name: str, data: bytes) -> None:
         with self.open(name) as file:
             if file.read(len(data) + 1) != data:
-                raise StoreError(f"{self} does not return what was written to it", hint="Check its disk.")
+                raise StoreError(f"{self} returned different data than was written", hint="Check its storage.")
 
     def delete(self, name: str) -> None:
-        """Delete an object; it may be gone already."""
+        """Delete an object if it exists."""
         with self._translate_errors(), suppress(FileNotFoundError):
             self.fs.rm_file(self._path(name))
 
@@ -134,7 +134,7 @@ class Store:
         except FileNotFoundError:
             raise
         except OSError:
-            # An SFTP server may know no other way to rename than one that replaces nothing.
+            # Some SFTP servers cannot rename over an existing file.
             if "sftp" not in self.fs.protocol:
                 raise
             self.delete(to)
@@ -144,7 +144,7 @@ class Store:
         return f"{self.root}/{name}"
 
     def _make_directory(self) -> None:
-        """Create the directory for its owner alone; the one above must exist, or a disk may not be mounted."""
+        """Create the directory with mode 0700. Its parent must exist; a missing one may be an unmounted disk."""
         if not self.in_s3 and not self.fs.exists(self.root):
             self.fs.mkdir(self.root, create_parents=False, mode=0o700)
 
@@ -156,13 +156,13 @@ class Store:
             raise StoreError(f"{self}: no such file or directory") from error
         except self.errors as error:
             full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
-            hint = "Make room, or delete old backups: cpkit backup prune" if full else ""
+            hint = "Free up space, or delete old backups: cpkit backup prune" if full else ""
             reason = getattr(error, "strerror", "") or error or type(error).__name__
             raise StoreError(f"{self}: {reason}", hint=hint) from error
 
 
 def same_place(location: str) -> str:
-    """What two locations of the same store have in common, however they are written."""
+    """Normalize a location, so that different spellings of the same one compare equal."""
     parts = urlsplit(location)
     server = dict(parse_qsl(parts.query)).get("endpoint", "")
     port = parts.port or (22 if parts.scheme == "sftp" else "")
@@ -175,7 +175,7 @@ def open_store(location: str) -> Iterator[Store]:
     try:
         store_location(location)
     except ValueError as error:
-        raise UsageError(f"the store's location {error}" if "must" in str(error) else str(error)) from None
+        raise UsageError(f"the backup location {error}" if "must" in str(error) else str(error)) from None
     parts = urlsplit(location)
     if parts.scheme == "sftp":
         with _open_sftp(location) as store:
@@ -190,9 +190,10 @@ def open_store(location: str) -> Iterator[Store]:
 
 
 class _Upload(io.RawIOBase):
-    """A file on an SFTP server whose writes do not wait for each other's answers.
+    """An SFTP file with pipelined writes.
 
-    paramiko reads these answers only with a write that waits, so the last one does: else a full disk goes unnoticed.
+    paramiko reads the responses only during a synchronous write, so the last write is synchronous. Otherwise a full
+    disk would go unnoticed.
     """
 
     def __init__(self, file: Any) -> None:
@@ -218,7 +219,7 @@ class _Upload(io.RawIOBase):
 
 @contextmanager
 def _open_sftp(location: str) -> Iterator[Store]:
-    """Connect as to nodes: with the user's keys and jump hosts, and only to host keys that are known."""
+    """Connect in the same way as to nodes: with the user's keys and jump hosts, and only to known host keys."""
     from fsspec.implementations.sftp import SFTPFileSystem
     from paramiko import SSHException
 
@@ -231,7 +232,7 @@ def _open_sftp(location: str) -> Iterator[Store]:
             if mode == "rb":
                 file.prefetch(max_concurrent_requests=128)
                 return file
-            with suppress(OSError):  # some servers have no modes
+            with suppress(OSError):  # some servers do not support file modes
                 file.chmod(0o600)
             return _Upload(file)
 
@@ -248,21 +249,21 @@ def _open_sftp(location: str) -> Iterator[Store]:
 
 
 def _open_s3(location: str) -> Store:
-    """Use the credentials that every AWS client finds."""
+    """Connect with the standard AWS credential chain."""
     try:
         from aiobotocore.session import AioSession
         from botocore.exceptions import BotoCoreError
         from s3fs import S3FileSystem
     except ImportError as error:
         raise UsageError(
-            "a store in S3 needs the package s3fs", hint="In cpkit's checkout: pip install '.[s3]'"
+            "S3 backup locations require the s3fs package", hint="In cpkit's checkout: pip install '.[s3]'"
         ) from error
 
     parts = urlsplit(location)
     options = dict(parse_qsl(parts.query))
     unknown = sorted(set(options) - set(S3_OPTIONS))
     if unknown:
-        raise UsageError(f"unknown option {unknown[0]!r} of an S3 store", hint=f"Known are {', '.join(S3_OPTIONS)}.")
+        raise UsageError(f"unknown S3 option {unknown[0]!r}", hint=f"Choose from: {', '.join(S3_OPTIONS)}.")
     session = AioSession(profile=options.get("profile"))
     for operation in ("PutObject", "UploadPart"):
         session.register(f"before-call.s3.{operation}", _add_digest)
@@ -273,11 +274,11 @@ def _open_s3(location: str) -> Store:
         config_kwargs={
             "connect_timeout": 10,
             "read_timeout": 60,
-            # Not every server knows the newer checksums. A bucket with Object Lock asks for one, and takes Content-MD5.
+            # Not every server supports the newer checksums. Object Lock requires a checksum, and accepts Content-MD5.
             "request_checksum_calculation": "when_required",
             "response_checksum_validation": "when_required",
         },
-        fixed_upload_size=True,  # Cloudflare R2 takes no other parts
+        fixed_upload_size=True,  # Cloudflare R2 requires parts of equal size
         use_listings_cache=False,
         skip_instance_cache=True,
     )

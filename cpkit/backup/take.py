@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from cpkit.backup.keys import Public
 
 CALL_TIMEOUT = 30.0  # seconds for one call that counts or hashes a large database
-ADD_SIGNER = "add this cluster's key to backup_signers in the inventory, or `latest` means an older backup: {}"
-NO_SIGNER = "add backup_signers: [{}] to the inventory, or `latest` means the newest backup, whoever has made it"
-SNAPSHOT_TIMEOUT = 6 * 3600.0  # seconds; a snapshot that stalls is given up much sooner
+ADD_SIGNER = "add this cluster's key to backup_signers in the inventory, or `latest` will select an older backup: {}"
+NO_SIGNER = "add backup_signers: [{}] to the inventory, or `latest` will select the newest backup, whoever made it"
+SNAPSHOT_TIMEOUT = 6 * 3600.0  # seconds; a stalled snapshot fails much sooner
 
 
 @dataclass(frozen=True)
@@ -70,30 +70,30 @@ class BackupOptions:
 class BackupResult:
     manifest: Manifest
     seconds: float
-    rate: float  # bytes per second, from the member into the store
+    rate: float  # bytes per second, from the member to the backup location
     directory: Path
 
 
 def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) -> BackupResult:
-    """Take a backup; it is listed only once the store has given back what was written."""
+    """Take a backup. It is listed only after it has been read back from its location."""
     with open_run(cluster.name, "backup") as run, explain_interrupt(run):
         step = step_reporter(run, listener)
-        with step("Open the store"), open_store(options.location) as store:
+        with step("Open the backup location"), open_store(options.location) as store:
             store.require_writable_place()
-        with step("Choose a member"):
+        with step("Choose an etcd member"):
             facts = collect(cluster)
             stopped = stopped_members(facts, options.node)
             source = choose_stopped(cluster, stopped) if stopped else choose_member(facts, only=options.node)
             listener.say(f"from {source.node}: {source.reason}")
         member = cluster.members[source.node]
-        # The member's own node, or for an external member any that answers.
+        # Use the member's own node, or any reachable node for an external member.
         node = min(cluster.control_plane, key=lambda node: (node != member, not facts.nodes[node.name].host))
         with open_store(options.location) as store, connect(node) as connection:
             refuse_other_cluster(connection, cluster.name)
-            with step("Read the keys and settings"):
-                held = _read_settings(connection, facts)
-                require_consistent_files(held, facts, node.name)
-                files = {archive_name(path): data for path, data in held.items()}
+            with step("Read keys and configuration"):
+                node_files = _read_settings(connection, facts)
+                require_consistent_files(node_files, facts, node.name)
+                files = {archive_name(path): data for path, data in node_files.items()}
                 files |= dict(inventory_files(cluster.inventory))
                 signing_key = read_signing_key(connection)
                 if signing_key:
@@ -102,11 +102,11 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
                     if signers and own not in signers:
                         listener.say(ADD_SIGNER.format(own))
                 elif cluster.layout.managed:
-                    listener.say("not signed: the cluster has no key for it yet, which cpkit reconfigure creates")
+                    listener.say("not signed: the cluster has no signing key yet; cpkit reconfigure creates one")
                 secret: tuple[str, ...] = ()
                 if options.encrypt_with is None and not options.keys_in_clear:
                     files, secret = without_secrets(files)
-                    listener.say(f"not encrypted, so left out: {', '.join(secret)}")
+                    listener.say(f"omitted because the backup is not encrypted: {', '.join(secret)}")
             with (
                 open_copy(connection, cluster, stopped[node.name])
                 if stopped
@@ -125,17 +125,17 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
 
 
 def _read_settings(connection: Connection, facts: Snapshot) -> dict[str, bytes]:
-    """The files of a node that a restore needs, by their paths there."""
+    """Read the files that a restore needs from a node, by path."""
     if not facts.layout.managed:
         return kubeadm.read_settings(connection, timeout=CALL_TIMEOUT)
     certificates = facts.nodes[connection.node.name].certificates
-    elsewhere = {each.path.replace(".crt", ".key") for each in certificates if each.key == "absent"}
-    wanted = [path for path in NODE_FILES if path not in elsewhere]
+    external = {certificate.path.replace(".crt", ".key") for certificate in certificates if certificate.key == "absent"}
+    wanted = [path for path in NODE_FILES if path not in external]
     return read_files(connection, wanted, timeout=CALL_TIMEOUT)
 
 
 def trust_own_backups(cluster: Cluster, listener: Listener) -> None:
-    """Have the inventory name the key that signs this cluster's backups, or say that it names others."""
+    """Add this cluster's signing key to the inventory. If it already lists other keys, print a hint instead."""
     with suppress(CpkitError, OSError, ValueError):
         key, signers = public_half(read_from_any(cluster, BACKUP_KEY)), cluster.spec.backup_signers
         if not signers and (path := write_signer(cluster.inventory, key)):
@@ -145,17 +145,17 @@ def trust_own_backups(cluster: Cluster, listener: Listener) -> None:
 
 
 def read_signing_key(connection: Connection) -> str:
-    """The key that signs a cluster's backups; "" if it has none yet."""
-    done = connection.run(["cat", "--", BACKUP_KEY], sudo=True, timeout=CALL_TIMEOUT)
-    if done.rc or not done.stdout:
+    """Return the key that signs a cluster's backups, or "" if it has none yet."""
+    result = connection.run(["cat", "--", BACKUP_KEY], sudo=True, timeout=CALL_TIMEOUT)
+    if result.rc or not result.stdout:
         return ""
     try:
-        public_half(key := done.stdout.decode())
+        public_half(key := result.stdout.decode())
     except ValueError as error:
         raise CpkitError(
-            f"{BACKUP_KEY}, which signs backups, is damaged",
+            f"the backup signing key {BACKUP_KEY} is damaged",
             node=connection.node.name,
-            hint="Have it replaced by that of the other nodes, or by a new one: cpkit reconfigure",
+            hint="To replace it with the other nodes' key, or with a new one: cpkit reconfigure",
         ) from error
     return key
 
@@ -163,10 +163,10 @@ def read_signing_key(connection: Connection) -> str:
 def _describe(
     cluster: Cluster, facts: Snapshot, node: Node, source: Source, client: MemberClient, revision: int
 ) -> Manifest:
-    """Describe the member's data at a revision; what is known only of the stored objects is filled in later."""
+    """Describe the member's data at a revision. The details of the stored objects are added later."""
     status, created = client.status(), now()
-    answering = [member for name, member in cluster.members.items() if not facts.etcd.statuses[name].error]
-    hashes = _hash_members(answering, revision)
+    reachable = [member for name, member in cluster.members.items() if not facts.etcd.statuses[name].error]
+    hashes = _hash_members(reachable, revision)
     refuse_minority(source.node, hashes)
     resources: dict[str, int] | None = None
     without: tuple[str, ...] = ()
@@ -210,15 +210,15 @@ class NewBackup:
     """A backup that is about to be stored."""
 
     manifest: Manifest
-    snapshot: Iterable[bytes]  # checks etcd's SHA-256 at its end
-    size: int  # of the snapshot
+    snapshot: Iterable[bytes]  # verifies etcd's SHA-256 at the end
+    size: int  # snapshot size in bytes
     files: dict[str, bytes] = field(repr=False)
     encrypt_with: EncryptWith = field(repr=False)
     signing_key: str = field(default="", repr=False)
 
 
 def store_backup(store: Store, backup: NewBackup, listener: Listener, step: Step) -> tuple[Manifest, float]:
-    """Encrypt a backup into the store, read it back and list it; on any failure nothing is left of it."""
+    """Encrypt and store a backup, read it back, and publish it. On any failure, delete what was written."""
     keys, identity = encryption_keys(backup.encrypt_with) if backup.encrypt_with else ([], "")
     kind: Literal["recipients", "passphrase", "none"] = "none"
     if backup.encrypt_with:
@@ -233,14 +233,14 @@ def store_backup(store: Store, backup: NewBackup, listener: Listener, step: Step
     if store.exists(snapshot_name):
         raise BackupError(f"{manifest.name} already exists in {store}")
     try:
-        with step(f"Stream the snapshot into {store}"):
+        with step(f"Stream the snapshot to {store}"):
             began, meter = time.monotonic(), Meter(listener, backup.size)
             snapshot = _write(store, snapshot_name, ChunkReader(backup.snapshot), keys, meter.advance)
             rate = snapshot.size / (time.monotonic() - began)
             named = {SNAPSHOT_DIGEST: snapshot.sha256.encode(), **backup.files}
             files = _write(store, files_name, BytesIO(pack(named)), keys)
         manifest = replace(manifest, snapshot=snapshot, files=files)
-        with step("Read it back from the store"):
+        with step("Read the backup back"):
             for name, written in manifest.objects.items():
                 _read_back(store, name, written, Meter(listener, written.size).advance)
             manifest = replace(manifest, verified=Verification(now(), user_and_host()))
@@ -267,4 +267,4 @@ def _read_back(store: Store, name: str, written: Object, advance: Advance) -> No
         while source.read(1 << 20):
             pass
     if source.result() != written:
-        raise DamagedBackup(f"{store} does not return what was written to it", hint="Check its disk.")
+        raise DamagedBackup(f"{store} returned different data than was written", hint="Check its storage.")

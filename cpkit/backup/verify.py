@@ -1,4 +1,4 @@
-"""Read a backup back from its store, decrypt it and check every byte."""
+"""Read a backup from its location, decrypt it, and verify every byte."""
 
 import hashlib
 import os
@@ -17,12 +17,12 @@ from cpkit.backup.passphrase import Writable
 from cpkit.backup.store import Store
 from cpkit.etcd.client import SHA256_SIZE
 
-Advance = Callable[[int], None]  # told how many bytes have passed
+Advance = Callable[[int], None]  # called with the number of bytes so far
 
 
 @dataclass(frozen=True)
 class VerifiedBackup:
-    """A backup whose every byte was read and found right."""
+    """A backup that was read completely and passed all checks."""
 
     manifest: Manifest
     files: dict[str, bytes] = field(repr=False)
@@ -34,7 +34,7 @@ class VerifiedBackup:
 
 
 class Digest:
-    """Count and hash what is read from one stream or written to another."""
+    """Counts and hashes the bytes read from or written to a stream."""
 
     def __init__(self, stream: Any, advance: Advance = lambda _: None) -> None:
         self._stream, self._advance = stream, advance
@@ -60,7 +60,7 @@ class Digest:
 
 
 class SnapshotCheck:
-    """Check the SHA-256 that etcd writes at the end of a snapshot, of all that comes before it."""
+    """Verifies the SHA-256 checksum that etcd appends to a snapshot."""
 
     def __init__(self, copy: Writable | None = None) -> None:
         self._copy, self._size = copy, 0
@@ -76,7 +76,7 @@ class SnapshotCheck:
 
     def result(self) -> Object:
         if self._tail != self._sha256.digest():
-            raise DamagedBackup("the snapshot is damaged: its SHA-256 is not the one that etcd wrote at its end")
+            raise DamagedBackup("the snapshot is damaged: it does not match the SHA-256 that etcd appended")
         whole = self._sha256.copy()
         whole.update(self._tail)
         return Object(self._size, whole.hexdigest())
@@ -90,21 +90,21 @@ def verify_backup(
     advance: Advance = lambda _: None,
     copy: Writable | None = None,
 ) -> VerifiedBackup:
-    """Read a backup wholly; `copy` is given the snapshot, of which nothing may be used before this has returned."""
+    """Read and verify a whole backup. `copy` receives the snapshot, which must not be used until this returns."""
     snapshot = SnapshotCheck(copy)
     if manifest.schema == 1:
         with _open_checked(store, manifest, next(iter(manifest.objects)), advance=advance) as source:
             archive = schema1.decrypt_archive(source, manifest, key, snapshot)
         return VerifiedBackup(*schema1.check_contents(manifest, unpack(archive), snapshot.result()), snapshot.result())
     if manifest.files.size > LARGEST_FILES:
-        raise DamagedBackup(f"{manifest.name} has more keys and settings than the {LARGEST_FILES >> 20} MiB that fit")
+        raise DamagedBackup(f"the file archive of {manifest.name} exceeds the limit of {LARGEST_FILES >> 20} MiB")
     keys, packed = decryption_keys(manifest, key), BytesIO()
     snapshot_name, files_name = manifest.objects
     with _open_checked(store, manifest, files_name) as source:
         decrypt(source, packed, keys, files_name)
     files = unpack(packed.getvalue())
     if files.pop(SNAPSHOT_DIGEST, manifest.snapshot.sha256.encode()) != manifest.snapshot.sha256.encode():
-        raise DamagedBackup(f"{snapshot_name} is not the snapshot that was taken with these keys")
+        raise DamagedBackup(f"{snapshot_name} does not belong to this backup's file archive")
     with _open_checked(store, manifest, snapshot_name, advance=advance) as source:
         decrypt(source, snapshot, keys, snapshot_name)
     return VerifiedBackup(manifest, files, snapshot.result())
@@ -119,7 +119,7 @@ def _open_checked(
 
     def count(size: int) -> None:
         if size > expected.size:  # the server may send an endless stream
-            raise DamagedBackup(f"{name} is not what was stored: it has more than {expected.size} bytes")
+            raise DamagedBackup(f"{name} does not match the manifest: it has more than {expected.size} bytes")
         advance(size)
 
     with store.open(name) as file:
@@ -130,13 +130,13 @@ def _open_checked(
     actual = source.result()
     if actual != expected:
         what = f"{actual.size} of {expected.size} bytes" if actual.size != expected.size else "its SHA-256 differs"
-        raise DamagedBackup(f"{name} is not what was stored: {what}")
+        raise DamagedBackup(f"{name} does not match the manifest: {what}")
 
 
 def read_snapshot(store: Store, manifest: Manifest, key: DecryptWith) -> Iterator[bytes]:
-    """Yield the decrypted snapshot; an error may come as late as at its end, so the reader must check its SHA-256.
+    """Yield the decrypted snapshot. An error may be raised only at the end, so the reader must verify the SHA-256.
 
-    Decryption writes and the caller reads, so a thread and a pipe stand between them; nothing touches the disk.
+    Decryption pushes data and the caller pulls it, so a thread and a pipe connect them. Nothing is written to disk.
     """
     reader, writer = os.pipe()
     failures: list[BaseException] = []

@@ -1,4 +1,4 @@
-"""The binaries of the inventory's versions, and whether they accept its flags."""
+"""Fetch the binaries for the inventory's versions, and check that they accept its flags."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from cpkit.inventory.spec import ClusterSpec
 from cpkit.runs.run import Listener
 from cpkit.ssh import connect, fan_out
 
-FLAGS_TIMEOUT = 20.0  # seconds a binary may take to read its flags
+FLAGS_TIMEOUT = 20.0  # seconds for a binary to parse its flags
 QUERY_TIMEOUT = 20.0
 # The same test as `kubeadm__form` in role kubeadm.
 FIND_PACKAGE = (
@@ -23,21 +23,21 @@ FIND_PACKAGE = (
 
 
 def refuse_flags(cluster: Cluster, target: Target, binaries: Mapping[str, Binary]) -> Iterator[Refusal]:
-    """Flags and feature gates of the inventory that the target's binaries reject.
+    """Refuse inventory flags and feature gates that the target's binaries reject.
 
-    A binary reads its flags before it prints its version, so it can be asked without starting anything.
+    A binary parses its flags before it prints its version, so `--version` checks them without starting anything.
     """
     for component, flags in extra_flags(cluster, target).items():
         command = [str(binaries[component].path), *(f"--{name}={value}" for name, value in flags.items()), "--version"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=FLAGS_TIMEOUT, check=False)
-        if done.returncode:
+        result = subprocess.run(command, capture_output=True, text=True, timeout=FLAGS_TIMEOUT, check=False)
+        if result.returncode:
             hint = f"Check {component.replace('-', '_')}_extra_args"
-            text = f"{component} {target.of(component)} rejects the inventory's flags: {_error_line(done.stderr)}"
+            text = f"{component} {target.of(component)} rejects the inventory's flags: {_error_line(result.stderr)}"
             yield Refusal("flags", text, f"{hint}." if component == "etcd" else f"{hint} and cluster_feature_gates.")
 
 
 def extra_flags(cluster: Cluster, target: Target) -> dict[str, Mapping[str, str]]:
-    """Component -> the flags that the inventory and an emulation add to cpkit's own."""
+    """Map each component to the flags that the inventory and version emulation add to cpkit's own."""
     spec = cluster.spec
     gates = ",".join(f"{name}={str(on).lower()}" for name, on in sorted(spec.cluster_feature_gates.items()))
     shared = {"feature-gates": gates} if gates else {}
@@ -52,16 +52,16 @@ def extra_flags(cluster: Cluster, target: Target) -> dict[str, Mapping[str, str]
 
 
 def _error_line(text: str) -> str:
-    """The line that says what is wrong, without the usage around it."""
-    if found := re.search(r'err="(.*)"', text):
-        return found[1]
+    """Extract the error message from the usage text around it."""
+    if match := re.search(r'err="(.*)"', text):
+        return match[1]
     lines = [line.strip().removeprefix("Error: ") for line in text.splitlines() if line.strip()]
     words = ("flag provided", "invalid", "unknown")
     return next((line for line in lines if line.startswith(words)), lines[-1] if lines else "no reason given")
 
 
 def wanted_binaries(spec: ClusterSpec, target: Target | None = None) -> tuple[Fetchable, ...]:
-    """What the nodes need for the inventory's versions, or for those of a target."""
+    """List the binaries that nodes need for the inventory's versions, or for a target's."""
     versions = target or Target(spec.kubernetes, spec.etcd)
     if not spec.layout.managed:  # cpkit installs neither their runtime nor their add-ons
         return Fetchable(KUBERNETES, versions.kubernetes, host_arch()), Fetchable(ETCD, versions.etcd, host_arch())
@@ -77,7 +77,7 @@ def fetch_binaries(
     only: Collection[Product] | None = None,
     without: Collection[Product] = (),
 ) -> dict[str, Binary]:
-    """Fetch what the nodes need into the cache; `only` and `without` narrow that down to what a command uses."""
+    """Fetch what the nodes need into the cache. `only` and `without` limit that to what a command uses."""
     spec = cluster.spec
     registries = Registries(spec.containerd_registry_cas, spec.containerd_registry_logins)
     return by_name(
@@ -88,7 +88,7 @@ def fetch_binaries(
 
 
 def fetch_for_upgrade(cluster: Cluster, listener: Listener, target: Target) -> None:
-    """Fetch a target's binaries. kubeadm pulls its own images, and nodes with its packages get new packages."""
+    """Fetch a target's binaries. kubeadm pulls its own images, and nodes that use packages get new packages."""
     if cluster.layout.managed:
         fetch_binaries(cluster, listener, target)
         return

@@ -1,4 +1,4 @@
-"""Which leaf certificates are to be renewed, and whether they were."""
+"""Renew leaf certificates in a rolling pass, and check that the new ones are in use."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -13,17 +13,17 @@ from cpkit.snapshot.model import Snapshot
 
 ROTATE_PLAYBOOK = "rotate_certs.yml"
 WORKERS_PLAYBOOK = "steps/worker_certs.yml"
-# Problems that a renewal fixes do not keep a node from being renewed. A foreign CA does.
+# Problems that a renewal fixes do not block it. An unexpected CA does.
 FIXED_BY_ROTATION = frozenset({"certs.present", "certs.valid", "certs.chain", "certs.keys", "certs.names"})
 
 
 def collect_from_all(cluster: Cluster) -> Snapshot:
-    """A snapshot in which every node told what it holds, or the last of those that were taken in a while."""
+    """Collect snapshots until every control-plane node reports its certificates. On timeout, return the last one."""
     return collect_until(cluster, lambda snapshot: not unread_nodes(snapshot), timeout=GATE_TIMEOUT)
 
 
 def renewal_pass(target: RenewalTarget) -> Pass:
-    """Renew what a target names. A node is done when no copy of the old certificates is left on it either."""
+    """Build the pass that renews a target's certificates. A node is done once its old copies are removed too."""
 
     def done(snapshot: Snapshot, node: str) -> bool:
         facts = snapshot.nodes[node]
@@ -51,7 +51,7 @@ class RotateCertsOptions:
 
     @property
     def choice(self) -> dict[str, object]:
-        """What the user chose, for the journal."""
+        """The user's selection, for the journal."""
         return {"all": self.renewal.everything, "only": sorted(self.renewal.only), "days": self.renewal.days}
 
 

@@ -1,4 +1,4 @@
-"""Reach the members of etcd, and move its leadership."""
+"""Connect to etcd members, defragment them, and transfer leadership."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,19 +35,19 @@ class MemberAccess:
     """How to reach a cluster's members."""
 
     look: Callable[[], Snapshot]
-    open: "Callable[[str], AbstractContextManager[MemberClient]]"  # a client of a node's member
-    defragment: Callable[[str, float, bool], None]  # a node, a timeout, and whether its API server stops meanwhile
+    open: "Callable[[str], AbstractContextManager[MemberClient]]"  # opens a client for a node's member
+    defragment: Callable[[str, float, bool], None]  # node, timeout, and whether to stop its API server meanwhile
 
 
 def members_over_ssh(cluster: Cluster) -> MemberAccess:
-    """Reach each member through a tunnel to its own node, or to one of the control plane."""
+    """Connect to each member through an SSH tunnel to its own node, or to a control-plane node if it is external."""
     nodes = {node.name: node for node in cluster.control_plane}
 
     def defragment(name: str, timeout: float, drain: bool) -> None:
         if cluster.layout.managed:
             defragment_node(nodes[name], timeout, drain=drain)
             return
-        with open_member(cluster.members[name], timeout=timeout) as client:  # a static Pod is not stopped for it
+        with open_member(cluster.members[name], timeout=timeout) as client:  # a static Pod API server keeps running
             client.defragment(timeout=timeout)
 
     return MemberAccess(
@@ -58,22 +58,22 @@ def members_over_ssh(cluster: Cluster) -> MemberAccess:
 
 
 def defragment_node(node: Node, timeout: float, *, drain: bool) -> None:
-    """Defragment a node's member; `drain` stops the node's API server first.
+    """Defragment a node's member. With `drain`, stop the node's API server first.
 
-    A transient systemd unit does it, so the API server starts again even if this process dies.
+    This runs in a transient systemd unit, so the API server starts again even if cpkit dies.
     """
     api_server = (
         ("ExecStartPre=systemctl stop kube-apiserver", "ExecStopPost=systemctl start kube-apiserver") if drain else ()
     )
     unit = ["--unit=cpkit-defragment", f"--property=TimeoutStartSec={RESTART_TIMEOUT:.0f}"]
-    unit += [f"--property={each}" for each in api_server]
+    unit += [f"--property={setting}" for setting in api_server]
     command = [*ETCDCTL, f"--command-timeout={timeout:.0f}s", "defrag"]
     with connect(node) as connection:
         argv = ["systemd-run", "--wait", "--pipe", "--collect", "--quiet", *unit, *command]
-        done = connection.run(argv, sudo=True, timeout=timeout + RESTART_TIMEOUT)
-    if done.rc:
+        result = connection.run(argv, sudo=True, timeout=timeout + RESTART_TIMEOUT)
+    if result.rc:
         raise CpkitError(
-            f"defragmentation failed: {done.last_error}", node=node.name, hint="See: journalctl -u cpkit-defragment"
+            f"defragmentation failed: {result.last_error}", node=node.name, hint="See: journalctl -u cpkit-defragment"
         )
 
 
@@ -82,7 +82,7 @@ MOVE_ATTEMPTS = 3
 
 @dataclass(frozen=True)
 class Handover:
-    """A move of leadership."""
+    """A completed leadership transfer."""
 
     before: str
     after: str
@@ -90,7 +90,7 @@ class Handover:
 
 
 def hand_over_leadership(members: MemberAccess, snapshot: Snapshot, to: str) -> Handover:
-    """Move etcd's leadership to a member; a transfer that takes too long is tried again."""
+    """Transfer etcd leadership to a member, retrying if the transfer times out."""
     before = leader(snapshot)
     if before == to:
         return Handover(before, to, 0.0)

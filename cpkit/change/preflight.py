@@ -1,4 +1,4 @@
-"""Run the preflight checks."""
+"""Require the preflight checks to pass before a change."""
 
 from collections.abc import Collection, Iterable
 
@@ -7,6 +7,7 @@ from cpkit.health.checks import Finding
 from cpkit.health.preflight_report import run_preflight
 from cpkit.inventory.cluster import Cluster
 from cpkit.runs.run import Listener
+from cpkit.text import counted
 
 
 def say_findings(findings: Iterable[Finding], listener: Listener) -> None:
@@ -25,13 +26,11 @@ def require_preflight(
     quick: bool = False,
     nodes: Collection[str] = (),
 ) -> None:
-    """Run preflight, show what it found, and refuse machines that fail; with `nodes`, only those are judged."""
+    """Run preflight, print its findings, and refuse hosts that fail. With `nodes`, consider only those."""
     report = run_preflight(cluster, ignore=ignore, quick=quick, progress=listener.status)
-    found = [each for each in (*report.warned, *report.unknown, *report.failed) if not nodes or each.node in nodes]
-    say_findings(found, listener)
-    if blocking := [finding for finding in found if finding.blocks]:
+    problems = (*report.warned, *report.unknown, *report.failed)
+    findings = [finding for finding in problems if not nodes or finding.node in nodes]
+    say_findings(findings, listener)
+    if blocking := [finding for finding in findings if finding.blocks]:
         kind = Refused if any(finding.level == "fail" for finding in blocking) else Unreachable
-        raise kind(
-            f"preflight found {len(blocking)} {'problem' if len(blocking) == 1 else 'problems'}; nothing was changed",
-            hint=report.advice,
-        )
+        raise kind(f"preflight found {counted(len(blocking), 'problem')}; nothing was changed", hint=report.advice)

@@ -1,4 +1,4 @@
-"""Reasons not to begin a change."""
+"""Reasons not to start a change."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -16,33 +16,33 @@ from cpkit.versions import Version
 
 @dataclass(frozen=True)
 class Refusal:
-    """A reason not to begin."""
+    """A reason not to start a change."""
 
     rule: str
     text: str
     hint: str
     node: str = ""
-    unknown: bool = False  # something could not be read, rather than wrong
-    transient: bool = False  # it may be gone in a moment
+    unknown: bool = False  # the state could not be read
+    transient: bool = False  # the problem may resolve itself shortly
 
 
 def raise_refusals(refusals: Sequence[Refusal], see: str) -> None:
-    """Raise the first of the refusals, if there are any, and say where to see the others."""
+    """Raise the first refusal, if there is one. `see` is the command that lists the others."""
     if refusals:
         first, more = refusals[0], f" (and {len(refusals) - 1} more: {see})" if len(refusals) > 1 else ""
-        kind = Unreachable if all(each.unknown for each in refusals) else Refused
+        kind = Unreachable if all(refusal.unknown for refusal in refusals) else Refused
         raise kind(f"{first.text}{more}", node=first.node, hint=f"{first.hint}\n  Nothing was changed.")
 
 
 def refuse_bare_pods(pods: Iterable[Pod], nodes: Collection[str]) -> Iterator[Refusal]:
-    """Pods without a controller on Nodes that are to be drained: kubectl does not evict them."""
+    """Refuse to drain nodes that run Pods without a controller, because kubectl does not evict those."""
     bare: dict[tuple[str, str], list[str]] = {}
     for pod in pods:
         if pod.node in nodes and pod.bare:
             bare.setdefault((pod.node, pod.namespace), []).append(pod.name)
     for (node, namespace), names in bare.items():
-        text = f"it cannot be drained: no controller would start {join(names)} of {namespace} again elsewhere"
-        hint = f"Have a Deployment run it, or do without it: kubectl delete pod --namespace {namespace}"
+        text = f"cannot drain: no controller would recreate {join(names)} in namespace {namespace}"
+        hint = f"Move such Pods to a Deployment, or delete them: kubectl delete pod --namespace {namespace}"
         yield Refusal("pods", text, f"{hint} {' '.join(names)}", node)
 
 
@@ -57,99 +57,101 @@ def plan_drain(cluster: Cluster, snapshot: Snapshot, nodes: Collection[str]) -> 
 
 
 def require_one_etcd(cluster: Cluster) -> None:
-    """Refuse to restore a cluster of which cpkit could not stop every etcd."""
+    """Refuse to restore a cluster if cpkit cannot stop all of its etcd members."""
     if cluster.external_members or cluster.spec.kube_apiserver_extra_args.get("etcd-servers-overrides"):
         which = "an external" if cluster.external_members else "a second"
         raise Refused(
-            f"{cluster.name} has {which} etcd, which cpkit does not stop",
-            hint="Instead: decrypt the backup as docs/backup.md shows, and on each member: etcdutl snapshot restore",
+            f"{cluster.name} has {which} etcd cluster, which cpkit cannot stop for a restore",
+            hint="Instead: decrypt the backup (see docs/backup.md), and run on each member: etcdutl snapshot restore",
         )
 
 
 def refuse_version_changes(snapshot: Snapshot) -> Iterator[Refusal]:
-    """Versions other than the inventory's, which the roles would otherwise change without an upgrade's checks."""
+    """Refuse versions that differ from the inventory's. The roles would change them without an upgrade's checks."""
     plan = snapshot.plan
     for node, facts in {**snapshot.control_plane, **snapshot.workers}.items():
         host = facts.host or Host()
-        for component, found in host.components.items():
+        for component, installed in host.components.items():
             # Only the binaries are left, as after a reset.
             if component in host.units and host.units[component].loaded == "not-found":
                 continue
             if component in UNITS and plan.emulates:  # these follow once the upgrade is finalized
                 continue
-            version = found.running or found.selected
+            version = installed.running or installed.selected
             wanted = plan.etcd if component == "etcd" else plan.kubernetes
-            emulates = found.emulates if found.running else found.would_emulate
+            emulates = installed.emulates if installed.running else installed.would_emulate
             if version and component in KUBERNETES and emulates != plan.emulates:
-                text = f"{component} emulates {emulates or 'no other version'}, and cluster_emulated_version is "
+                text = f"{component} emulates {emulates or 'no other version'}, but cluster_emulated_version is "
                 hint = "Finalize the upgrade, or roll it back: cpkit upgrade finalize, cpkit upgrade rollback"
                 yield Refusal("version", f"{text}{plan.emulates or 'not set'}", hint, node)
             elif version and wanted not in {version, ""}:
-                text = f"{component} is {version}, and the inventory asks for {wanted}"
-                hint = "Another version is an upgrade: cpkit upgrade plan, cpkit upgrade rolling\n"
-                yield Refusal("version", text, f"{hint}  Or set the version in the inventory to what runs.", node)
+                text = f"{component} is {version}, but the inventory specifies {wanted}"
+                hint = "To change the version, upgrade: cpkit upgrade plan, cpkit upgrade rolling\n"
+                yield Refusal("version", text, f"{hint}  Or set the running version in the inventory.", node)
 
 
 def refuse_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Refusal]:
-    """Nodes whose containerd can be neither replaced nor kept for a version of Kubernetes."""
-    found = [*kept_runtimes(snapshot, kubernetes)]
+    """Refuse nodes whose containerd is too old for a Kubernetes version and cannot be replaced."""
+    problems = [*kept_runtimes(snapshot, kubernetes)]
     for name, facts in snapshot.kubelets.items():
         runtime = facts.host.runtime if facts.host else Runtime()
-        found += [each._replace(node=name) for each in other_provider(runtime, own=snapshot.plan.own_runtime)]
-    yield from (Refusal("runtime", each.text, each.hint, each.node) for each in found if each.level == "fail")
+        problems += [problem._replace(node=name) for problem in other_provider(runtime, own=snapshot.plan.own_runtime)]
+    yield from (
+        Refusal("runtime", problem.text, problem.hint, problem.node) for problem in problems if problem.level == "fail"
+    )
 
 
 def format_refusals(refusals: Iterable[Refusal]) -> list[str]:
-    """Each reason, and once for all that share it the way out."""
+    """Format refusals, printing each hint once after all refusals that share it."""
     by_hint: dict[str, list[Refusal]] = {}
-    for each in refusals:
-        by_hint.setdefault(each.hint, []).append(each)
+    for refusal in refusals:
+        by_hint.setdefault(refusal.hint, []).append(refusal)
     lines = []
     for hint, alike in by_hint.items():
-        for each in alike:
-            where = f"{each.node}: " if each.node else ""
-            lines.append(f"{'?' if each.unknown else '✗'} {where}{each.text}")
+        for refusal in alike:
+            where = f"{refusal.node}: " if refusal.node else ""
+            lines.append(f"{'?' if refusal.unknown else '✗'} {where}{refusal.text}")
         lines.append(f"  → {hint}")
     return lines
 
 
 def require_inventory_versions(snapshot: Snapshot) -> None:
-    """Refuse a cluster of other versions: bootstrap would start a new version on a node that happens to be down."""
+    """Refuse a cluster that runs other versions. Bootstrap would start a new version on a node that is down."""
     raise_refusals(list(refuse_version_changes(snapshot)), "cpkit plan")
 
 
 def refuse_taken_names(snapshot: Snapshot, names: Collection[str]) -> None:
-    """Refuse to give a machine the name of a Node that is another machine."""
+    """Refuse to give a host the name of a Node object that belongs to another host."""
     known = snapshot.kube_nodes or {}
     for name in names:
         if name in known and (name not in snapshot.nodes or (known[name].ready and not runs_pods(snapshot, name))):
-            gone = "" if known[name].ready else f" or, if that machine is gone for good: kubectl delete node {name}"
+            gone = "" if known[name].ready else f" or, if that host is permanently lost: kubectl delete node {name}"
             hint = (
                 f"Choose another name{gone}\n"
-                "  If it is this machine, and has just stopped, run the same command again in a minute."
+                "  If it is this host and has only just stopped, run the same command again in a minute."
             )
-            raise Refused(f"the cluster has a Node {name} already, which is another machine", hint=hint)
+            raise Refused(f"a node named {name} is already registered by another host", hint=hint)
 
 
 def refuse_workers_alone(snapshot: Snapshot) -> None:
-    """Refuse workers of a control plane without kubelets: that has no DNS and gives them no rights."""
+    """Refuse to add workers to a control plane without kubelets. It has no DNS and no RBAC rules for them."""
     if alone := sorted(snapshot.control_plane.keys() - snapshot.kubelets.keys()):
         raise Refused(
             "the control plane was installed without kubelets, and workers need the DNS that runs there",
             node=alone[0],
-            hint="Give it kubelets first: cpkit bootstrap --kubelets",
+            hint="Add kubelets first: cpkit bootstrap --kubelets",
         )
 
 
 def refuse_newer_kubelets(snapshot: Snapshot, names: Collection[str]) -> None:
-    """Refuse machines without a kubelet until an upgrade is finalized: theirs would be newer than what is emulated."""
+    """Refuse new kubelets until an upgrade is finalized. They would be newer than the emulated version."""
     emulated = emulated_minor(snapshot)
     selected = {name: component_on_node(snapshot, name, "kubelet").selected for name in snapshot.kubelets}
     waits = emulated and not {*selected.values()} <= {"", snapshot.plan.kubernetes}  # the others were not upgraded yet
     for name in names:
         if waits and not selected.get(name):
             raise Refused(
-                f"its kubelet would be newer than Kubernetes {emulated}, which the API servers emulate",
+                f"the new kubelet would be newer than Kubernetes {emulated}, which the API servers emulate",
                 node=name,
                 hint="First finalize the upgrade, or roll it back: cpkit upgrade finalize, cpkit upgrade rollback",
             )

@@ -126,7 +126,7 @@ def unlock(
     concurrent runs can break a cluster.
     """
     from cpkit.runs.cluster_lock import lock_holders, release_locks
-    from cpkit.runs.report import format_time
+    from cpkit.text import format_time
 
     cluster = load_cluster(inventory, ask_become_pass)
     held = [holder for holder in lock_holders(cluster).values() if holder]

@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from cpkit.runs.history import RunRecord
-from cpkit.runs.report import format_duration, format_time
+from cpkit.runs.report import format_duration
+from cpkit.text import format_time
 
 MARKS = {"done": "✓", "failed": "✗", "interrupted": "■", "killed": "✗", "running": "…"}
 

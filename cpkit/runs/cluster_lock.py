@@ -1,4 +1,4 @@
-"""The lock of a cluster: files on its control-plane nodes, which whoever changes it must hold."""
+"""The cluster lock: a file on each control-plane node, which every change must hold."""
 
 import fcntl
 import json
@@ -17,11 +17,11 @@ from cpkit.ssh import Connection, connect, fan_out
 
 
 def lock_owner() -> str:
-    """Name the owner of locks on nodes: the same in every run here, and different on any other machine.
+    """Return the lock owner's name, which is stable on this machine and differs on every other one.
 
-    A random part tells apart users and hosts of the same names. The file's inode is kept beside it, because a copy of
-    the state directory, as in a container's image, belongs to somebody else. Several machines that act as one, as the
-    replicas of the operator, have the same name in CPKIT_LOCK_OWNER.
+    A random part distinguishes identical user and host names. It is stored with the file's inode, so that a copy of the
+    state directory, for example in a container image, becomes a different owner. Machines that act as one, such as
+    operator replicas, share a name through CPKIT_LOCK_OWNER.
     """
     if shared := os.environ.get("CPKIT_LOCK_OWNER"):
         return shared
@@ -30,13 +30,13 @@ def lock_owner() -> str:
     with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+") as stream:
         fcntl.flock(stream, fcntl.LOCK_EX)
         inode = str(os.fstat(stream.fileno()).st_ino)
-        mine, _, original = stream.read().partition(" ")
+        token, _, original = stream.read().partition(" ")
         if original != inode:
-            mine = secrets.token_hex(4)
+            token = secrets.token_hex(4)
             stream.seek(0)
             stream.truncate()
-            stream.write(f"{mine} {inode}")
-    return f"{user_and_host()} ({mine})"
+            stream.write(f"{token} {inode}")
+    return f"{user_and_host()} ({token})"
 
 
 LOCK_FILE = "/run/cpkit/lock.json"
@@ -46,7 +46,7 @@ LOCK_TIMEOUT = 10.0
 
 @dataclass(frozen=True)
 class Holder:
-    """Who holds the lock on a node, and since when; no owner if the lock cannot be read."""
+    """Who holds the lock on a node, and since when. The owner is "" if the lock file is unreadable."""
 
     node: str
     owner: str
@@ -54,65 +54,65 @@ class Holder:
 
 
 def lock_holders(cluster: Cluster) -> dict[str, Holder | None]:
-    """Read the cluster's lock on each control-plane node that answers; refuse nodes of another cluster."""
-    found = fan_out(cluster.control_plane, lambda node: _lock_holder(node, cluster.name), deadline=LOCK_TIMEOUT)
-    for answer in found.values():
+    """Read the lock on each reachable control-plane node. Refuse nodes that belong to another cluster."""
+    answers = fan_out(cluster.control_plane, lambda node: _lock_holder(node, cluster.name), deadline=LOCK_TIMEOUT)
+    for answer in answers.values():
         if isinstance(answer, Refused):
             raise answer
-    return {name: held for name, held in found.items() if held is None or isinstance(held, Holder)}
+    return {name: holder for name, holder in answers.items() if holder is None or isinstance(holder, Holder)}
 
 
 def _lock_holder(node: Node, cluster: str) -> Holder | None:
     with connect(node) as connection:
         refuse_other_cluster(connection, cluster)
-        held = _read_json(connection, LOCK_FILE)
-    return None if held is None else Holder(node.name, str(held.get("owner", "")), int(held.get("since", 0)))
+        lock = _read_json(connection, LOCK_FILE)
+    return None if lock is None else Holder(node.name, str(lock.get("owner", "")), int(lock.get("since", 0)))
 
 
 def refuse_other_cluster(connection: Connection, cluster: str) -> None:
-    """Refuse a node that belongs to another cluster than the inventory describes."""
+    """Refuse a node that belongs to a different cluster than the inventory's."""
     other = (_read_json(connection, CLUSTER_FILE) or {}).get("name", cluster)
     if other != cluster:
         raise Refused(
-            f"it belongs to the cluster {other}, and the inventory describes {cluster}",
-            hint="Correct its address or cluster_name, or use another machine.",
+            f"host belongs to cluster {other}, but the inventory is for {cluster}",
+            hint="Correct its address or cluster_name, or use a different host.",
             node=connection.node.name,
         )
 
 
 def _read_json(connection: Connection, path: str) -> dict[str, Any] | None:
-    """Read a file on a node: None if there is none, {} if it is damaged."""
-    done = connection.run(["cat", "--", path], timeout=5)
-    if done.rc:
+    """Read a JSON file on a node. Return None if it is missing, and {} if it is invalid."""
+    result = connection.run(["cat", "--", path], timeout=5)
+    if result.rc:
         return None
     try:
-        return dict(json.loads(done.stdout))
+        return dict(json.loads(result.stdout))
     except (ValueError, TypeError):
         return {}
 
 
 def require_unlocked(cluster: Cluster) -> tuple[str, ...]:
-    """Return the control-plane nodes that answer; Locked while somebody else's run holds the lock on one."""
-    found = lock_holders(cluster)
-    for holder in filter(None, found.values()):
+    """Return the reachable control-plane nodes. Raise Locked if someone else holds the lock on any of them."""
+    holders = lock_holders(cluster)
+    for holder in filter(None, holders.values()):
         if holder.owner != lock_owner():
             raise Locked(
                 f"the cluster is locked by {holder.owner or 'an unknown user'}",
                 node=holder.node,
                 hint="Wait until that run has finished. If it is dead, release the lock: cpkit unlock",
             )
-    return tuple(found)
+    return tuple(holders)
 
 
 def release_own_locks(cluster: Cluster) -> None:
-    """Release what an earlier run of the same owner has left locked."""
+    """Release the locks that an earlier run of the same owner left behind."""
     held = [holder for holder in lock_holders(cluster).values() if holder and holder.owner == lock_owner()]
     if held:
         release_locks(cluster, held)
 
 
 def release_locks(cluster: Cluster, held: Iterable[Holder]) -> None:
-    """Release locks on nodes, whoever holds them; Locked while a run of this machine is running."""
+    """Release locks on nodes, regardless of their owner. Raise Locked if a run is active on this machine."""
     nodes: dict[str, list[str]] = {}
     for holder in held:
         nodes.setdefault(holder.owner, []).append(holder.node)

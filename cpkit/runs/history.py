@@ -1,4 +1,4 @@
-"""Runs of the past, read from their directories."""
+"""Read past runs from their directories."""
 
 import json
 import time
@@ -23,8 +23,8 @@ class RunStep:
     """A step of a run."""
 
     name: str
-    nodes: tuple[str, ...]  # that it changed; none if it was about the cluster
-    kind: str  # what it did, the same on every node
+    nodes: tuple[str, ...]  # the nodes that it changed; empty for a cluster-wide step
+    kind: str  # the step's description without its node
     began: float
     ended: float
     outcome: str
@@ -35,13 +35,13 @@ class RunStep:
 
     @property
     def node(self) -> str:
-        """The node that it changed, "" if it was not about one."""
+        """The node that the step changed, or "" unless it changed exactly one."""
         return self.nodes[0] if len(self.nodes) == 1 else ""
 
 
 @dataclass(frozen=True)
 class LeaderChange:
-    """etcd's leader, as the run saw it from a time on."""
+    """A new etcd leader, and when the run first saw it."""
 
     at: float
     node: str
@@ -56,12 +56,12 @@ class RunRecord:
     operation: str
     owner: str
     began: float
-    ended: float  # now, if it is running
+    ended: float  # the current time, if the run is active
     outcome: str  # done, failed, interrupted, killed or running
     reason: str
     hint: str
     steps: tuple[RunStep, ...]
-    changed: Mapping[str, int]  # host -> tasks that changed something on it
+    changed: Mapping[str, int]  # host -> number of tasks that changed it
     leaders: tuple[LeaderChange, ...]
     command: str  # the equivalent ansible-playbook command
     report: Event
@@ -85,12 +85,12 @@ class RunRecord:
 
     @property
     def availability(self) -> Event:
-        """The API's availability during the run, as in report.json; empty without any."""
+        """API availability during the run, as in report.json. Empty if it was not measured."""
         return self.report.get("availability") or {}
 
 
 def read_events(directory: Path) -> Iterator[Event]:
-    """Read a run's journal; skip a line that a crash truncated."""
+    """Read a run's journal, skipping lines that a crash truncated."""
     try:
         lines = (directory / "run.jsonl").read_text(errors="replace").splitlines()
     except OSError:
@@ -105,14 +105,14 @@ def read_events(directory: Path) -> Iterator[Event]:
 def _ended_step(started: Event, ended: float, outcome: str) -> RunStep:
     name = str(started["step"])
     nodes, kind = tuple(started.get("nodes", ())), started.get("kind", name)
-    if "nodes" not in started:  # as in journals of earlier versions, where the name alone tells the node
+    if "nodes" not in started:  # in journals of earlier releases, only the step's name has the node
         what, on, node = name.rpartition(" on ")
         nodes, kind = ((node,), what) if on and " " not in node else ((), name)
     return RunStep(name, nodes, kind, started["at"], ended, outcome)
 
 
 def read_run(directory: Path) -> RunRecord | None:
-    """Read a run; None when none ever started in this directory."""
+    """Read a run, or return None if no run started in this directory."""
     events = list(read_events(directory))
     if not events:
         return None
@@ -136,7 +136,7 @@ def read_run(directory: Path) -> RunRecord | None:
         outcome = "running"
     else:
         outcome, hint = "killed", "Run the same command again to resume."
-        reason = f"its process died during: {list(started)[-1]}" if started else "its process died"
+        reason = f"the process died during: {list(started)[-1]}" if started else "the process died"
     ended = time.time() if outcome == "running" else last["at"]
     steps += [_ended_step(event, ended, outcome) for event in started.values()]
     report: Event = {}
@@ -154,49 +154,50 @@ def read_run(directory: Path) -> RunRecord | None:
         steps=tuple(sorted(steps, key=lambda step: step.began)),
         changed={} if report.get("dry_run") else dict(sorted(changed.items())),
         leaders=tuple(leaders),
-        command=next((each["command"] for each in (report, *events) if each.get("command")), ""),
+        command=next((entry["command"] for entry in (report, *events) if entry.get("command")), ""),
         report=report,
     )
 
 
 def run_directories(cluster: str = "") -> list[Path]:
     """Find the runs of a cluster, or of all clusters, newest first."""
-    found = (state_dir() / "clusters").glob(f"{cluster or '*'}/runs/*/run.jsonl")
-    return sorted((path.parent for path in found), key=lambda each: each.name, reverse=True)
+    journals = (state_dir() / "clusters").glob(f"{cluster or '*'}/runs/*/run.jsonl")
+    return sorted((path.parent for path in journals), key=lambda directory: directory.name, reverse=True)
 
 
 def list_runs(cluster: str = "", limit: int = 0) -> tuple[RunRecord, ...]:
-    """Read the newest runs, newest first; all of them without a limit."""
+    """Read up to `limit` runs, newest first. A limit of 0 reads all of them."""
     records = (record for directory in run_directories(cluster) if (record := read_run(directory)))
     return tuple(islice(records, limit or None))
 
 
 def find_run(name: str, cluster: str = "") -> RunRecord:
-    """Find a run by its name or the beginning of it; the newest one without a name."""
-    chosen = [each for each in run_directories(cluster) if each.name.startswith(name)]
-    if name and len(chosen) > 1:
+    """Find a run by its name or a prefix of it. Without a name, return the newest run."""
+    matches = [directory for directory in run_directories(cluster) if directory.name.startswith(name)]
+    if name and len(matches) > 1:
         raise UsageError(
-            f"{name!r} may be {_join_names(chosen)}", hint="Give more of the name, or the cluster with -i."
+            f"{name!r} matches several runs: {_join_names(matches)}",
+            hint="Use a longer prefix, or select the cluster with -i.",
         )
-    record = read_run(chosen[0]) if chosen else None
+    record = read_run(matches[0]) if matches else None
     if record is None:
         what = f"run {name!r}" if name else "run"
-        raise UsageError(f"there is no {what} of {cluster or 'any cluster'}", hint="List all runs: cpkit runs list")
+        raise UsageError(f"no {what} found for {cluster or 'any cluster'}", hint="List all runs: cpkit runs list")
     return record
 
 
 def _join_names(directories: Sequence[Path]) -> str:
-    return ", ".join(each.name for each in directories[:5]) + (" and others" if len(directories) > 5 else "")
+    return ", ".join(directory.name for directory in directories[:5]) + (" and others" if len(directories) > 5 else "")
 
 
 TARGET_AGE = 24 * 3600.0  # seconds
 
 
 def unfinished_target(cluster: str, operation: str) -> Event | None:
-    """Return the `target` event of an operation's last run that had one, unless `finished` follows it.
+    """Return the operation's most recent `target` event, unless that run also has a `finished` event.
 
-    For changes whose goal is not visible in the cluster, as a rotation or a restart. One from days ago was finished by
-    somebody else, or is to begin anew.
+    This resumes changes whose goal is not visible in the cluster, such as a rotation or a restart. A target older than
+    TARGET_AGE is ignored: someone else has finished the change, or it should start over.
     """
     for directory in run_directories(cluster):
         if directory.name.endswith(f"Z-{operation}"):

@@ -1,27 +1,27 @@
-"""Draw a run over time as an HTML page."""
+"""Render a run's timeline as an HTML report."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from itertools import groupby, pairwise
 from pathlib import Path
 
 from cpkit.errors import CpkitError, visible
 from cpkit.paths import replace_file
 from cpkit.runs.history import RunRecord
+from cpkit.text import format_time
 
 PAGE = "report.html"
 WIDTH, LEFT, RIGHT = 1100.0, 120.0, 20.0
 TOP, LANE, BAR, STRIP, GAP, CHART = 8.0, 38.0, 18.0, 6.0, 34.0, 130.0
-COLOURS = 6  # for the kinds of steps
+COLORS = 6  # one per kind of step
 TICKS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 14400, 43200, 86400)
 STATES = {
-    "good": "the node's own API server answered",
-    "away": "it was being restarted",
-    "bad": "it failed",
-    "reign": "led etcd, as seen between steps",
+    "good": "the node's API server responded",
+    "away": "API server restarting",
+    "bad": "requests failed",
+    "reign": "etcd leader, sampled between steps",
     "medianbox": "median latency",
-    "slowestbox": "slowest answer",
+    "slowestbox": "maximum latency",
 }
 
 
@@ -40,7 +40,7 @@ class Box:
 
 @dataclass(frozen=True)
 class Mark:
-    """A text at a place."""
+    """A label and its position."""
 
     x: float
     y: float
@@ -54,14 +54,14 @@ class Chart:
 
     top: float
     bottom: float
-    limit: float  # milliseconds at its top
+    limit: float  # milliseconds at the top of the chart
     median: tuple[str, ...]  # points of polylines
     slowest: tuple[str, ...]
     failures: tuple[Box, ...]
 
 
 class Drawing:
-    """Everything that the page's timeline shows: a lane for each node, and below them the API's latency."""
+    """The report's timeline: one lane per node, with API latency below."""
 
     def __init__(self, record: RunRecord) -> None:
         self._record = record
@@ -71,7 +71,7 @@ class Drawing:
         self._y = {name: TOP + LANE * number for number, name in enumerate(names)}
         self.width, self.left, self.right = WIDTH, LEFT, WIDTH - RIGHT
         self.lanes = [Mark(LEFT - 10, top + BAR - 4, name or "all nodes") for name, top in self._y.items()]
-        kinds = {what: f"bar{n % COLOURS}" for n, what in enumerate(dict.fromkeys(each.kind for each in record.turns))}
+        kinds = {what: f"bar{n % COLORS}" for n, what in enumerate(dict.fromkeys(turn.kind for turn in record.turns))}
         self.bars = [
             self._box(
                 step.began,
@@ -84,28 +84,30 @@ class Drawing:
             )
             for step in record.steps
         ]
-        self.strips = [strip for node, seen in self._nodes.items() if seen["reached"] for strip in self._strips(node)]
-        ends = [*(each.at for each in record.leaders[1:]), record.ended]
+        self.strips = [
+            strip for node, probed in self._nodes.items() if probed["reached"] for strip in self._strips(node)
+        ]
+        ends = [*(change.at for change in record.leaders[1:]), record.ended]
         self.reigns = [
             self._box(
-                each.at,
+                change.at,
                 ended,
-                self._y[each.node] + BAR + STRIP + 4,
+                self._y[change.node] + BAR + STRIP + 4,
                 4,
                 "reign",
-                f"{each.node} led etcd in term {each.term}",
+                f"{change.node} was the etcd leader in term {change.term}",
             )
-            for each, ended in zip(record.leaders, ends, strict=False)
-            if each.node in self._y and each.node
+            for change, ended in zip(record.leaders, ends, strict=False)
+            if change.node in self._y and change.node
         ]
         self.leaders = [
             Mark(
-                self._x(each.at),
-                self._y.get(each.node, TOP) + BAR + STRIP + 6,
+                self._x(change.at),
+                self._y.get(change.node, TOP) + BAR + STRIP + 6,
                 "◆",
-                f"{each.node or 'nobody'} leads etcd after {before.node or 'nobody'}, term {each.term}",
+                f"etcd leader changed from {before.node or 'none'} to {change.node or 'none'}, term {change.term}",
             )
-            for before, each in pairwise(record.leaders)
+            for before, change in pairwise(record.leaders)
         ]
         bottom = TOP + LANE * len(self._y)
         self.chart = self._chart(bottom + GAP) if record.availability.get("series") else None
@@ -124,20 +126,20 @@ class Drawing:
 
     def _ticks(self, y: float) -> Iterator[Mark]:
         span = self._ended - self._began
-        every = next((each for each in TICKS if span / each <= 12), span)
+        every = next((interval for interval in TICKS if span / interval <= 12), span)
         for number in range(int(span / every) + 1):
             seconds = number * every
             text = f"{seconds:g} s" if span < 600 else f"{seconds / 60:g} min"
             yield Mark(self._x(self._began + seconds), y, text)
 
     def _strips(self, node: str) -> Iterator[Box]:
-        """Show how a node's own API server answered, in strips of seconds that are alike."""
+        """Show how a node's API server responded, with one strip per run of seconds in the same state."""
         series = self._nodes[node]["series"]
         states = [
             "bad" if failed else "away" if away else "good" if requests else "none"
             for requests, failed, away in zip(series["requests"], series["failed"], series["away"], strict=True)
         ]
-        for state, group in groupby(enumerate(states), key=lambda each: each[1]):
+        for state, group in groupby(enumerate(states), key=lambda pair: pair[1]):
             seconds = [second for second, _ in group]
             began, ended = series["began"] + seconds[0], series["began"] + seconds[-1] + 1
             title = f"{node}: {STATES.get(state, 'no request')}, from {seconds[0]} to {seconds[-1] + 1} s"
@@ -145,11 +147,11 @@ class Drawing:
 
     def _chart(self, top: float) -> Chart:
         series = self._record.availability["series"]
-        slowest = max((each for each in series["slowest"] if each is not None), default=1.0)
+        slowest = max((latency for latency in series["slowest"] if latency is not None), default=1.0)
         limit = next((n * ten for ten in (1, 10, 100, 1000) for n in (1, 2, 5) if n * ten >= slowest), 10000)
 
         def lines(latencies: list[float | None]) -> Iterator[str]:
-            for answered, group in groupby(enumerate(latencies), key=lambda each: each[1] is not None):
+            for answered, group in groupby(enumerate(latencies), key=lambda pair: pair[1] is not None):
                 if answered:
                     points = [(second + part, latency or 0) for second, latency in group for part in (0.1, 0.9)]
                     yield " ".join(
@@ -174,16 +176,18 @@ class Drawing:
 
 
 def write_report(record: RunRecord, path: Path) -> Path:
-    """Write a run's page, whole or not at all."""
+    """Write a run's HTML report atomically."""
     try:
         replace_file(path, render_report(record))
     except OSError as error:
-        raise CpkitError(f"cannot write {path}: {error.strerror}", hint="Name another one with --file FILE.") from error
+        raise CpkitError(
+            f"cannot write {path}: {error.strerror}", hint="Choose another path with --file FILE."
+        ) from error
     return path
 
 
 def render_report(record: RunRecord) -> str:
-    """Render the page; autoescape keeps whatever a node or a user has written from becoming HTML."""
+    """Render the report. Autoescaping keeps text from nodes and users from being interpreted as HTML."""
     from jinja2 import Environment, PackageLoader
 
     environment = Environment(
@@ -195,10 +199,6 @@ def render_report(record: RunRecord) -> str:
     )
     environment.filters |= {"time": format_time, "seconds": format_duration}
     return environment.get_template("report.html.j2").render(run=record, drawing=Drawing(record))
-
-
-def format_time(at: float) -> str:
-    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def format_duration(seconds: float) -> str:

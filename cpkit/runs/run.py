@@ -15,9 +15,10 @@ from typing import Any, Protocol
 
 from cpkit.errors import CpkitError, Interrupted, Locked
 from cpkit.paths import replace_file, state_dir
+from cpkit.text import format_time
 
 POLL_INTERVAL = 0.2
-ORPHAN_TIMEOUT = 60.0  # seconds in which what a dead run started on nodes may still be running
+ORPHAN_TIMEOUT = 60.0  # seconds to wait for the child processes of a dead run to exit
 
 
 @dataclass
@@ -27,7 +28,7 @@ class Run:
     cluster: str
     operation: str
     directory: Path
-    lock: int  # descriptor; whoever holds it open keeps the cluster locked
+    lock: int  # file descriptor; the lock is held as long as any process keeps it open
     steps: list[dict[str, Any]] = field(default_factory=list)
     reported: dict[str, Any] = field(default_factory=dict)
     started: float = field(default_factory=time.time)
@@ -38,7 +39,7 @@ class Run:
         return self.directory / "ansible.log"
 
     def write(self, event: str, **fields: Any) -> None:
-        """Append a line to the journal; it is on the disk when this returns."""
+        """Append a line to the journal and sync it to disk."""
         line = json.dumps({"at": round(time.time(), 3), "event": event, **fields}, default=str)
         with (self.directory / "run.jsonl").open("a") as stream:
             stream.write(line + "\n")
@@ -47,7 +48,7 @@ class Run:
 
     @contextmanager
     def step(self, name: str, *, nodes: Iterable[str] = (), kind: str = "") -> Iterator[None]:
-        """Journal a step, its outcome and its duration; `kind` is what it does, whatever the nodes."""
+        """Journal a step with its outcome and duration. `kind` describes the step independently of its nodes."""
         began = time.monotonic()
         self.write("started", step=name, nodes=[*nodes], kind=kind or name)
         outcome = "interrupted"
@@ -64,7 +65,7 @@ class Run:
             self.write(outcome, step=name, seconds=seconds)
 
     def report(self, **fields: Any) -> Path:
-        """Add fields to report.json, which is written whole or not at all."""
+        """Add fields to report.json, and write it atomically."""
         self.reported |= fields
         path = self.directory / "report.json"
         body = {
@@ -86,9 +87,9 @@ def user_and_host() -> str:
 
 @contextmanager
 def open_run(cluster: str, operation: str) -> Iterator[Run]:
-    """Lock the cluster on this machine and open a run directory; Locked while another run is running.
+    """Take the cluster's local lock and create a run directory. Raise Locked if another run is active.
 
-    The lock is a kernel lock on an open file, so it ends with the last process of the run that holds it.
+    The lock is an flock, so the kernel releases it when the run's last process exits.
     """
     home = state_dir() / "clusters" / cluster
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%f")[:-3] + "Z"
@@ -97,7 +98,9 @@ def open_run(cluster: str, operation: str) -> Iterator[Run]:
         directory.mkdir(parents=True, mode=0o700)
         lock = os.open(home / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise CpkitError(f"cannot write a journal: {error}", hint="Nothing was changed. Fix permissions.") from error
+        raise CpkitError(
+            f"cannot write a journal: {error}", hint="Nothing was changed. Fix the permissions."
+        ) from error
     try:
         _take_lock(lock, cluster, operation)
         run = Run(cluster, operation, directory, lock)
@@ -110,7 +113,7 @@ def open_run(cluster: str, operation: str) -> Iterator[Run]:
 
 @contextmanager
 def _journal_end(run: Run) -> Iterator[None]:
-    """Journal a run's outcome as the last line; a run without it was killed."""
+    """Journal a run's outcome as the last line. A run without that line was killed."""
     end = {"outcome": "done"}
     try:
         yield
@@ -137,13 +140,13 @@ def _take_lock(lock: int, cluster: str, operation: str) -> None:
         except BlockingIOError:
             holder = _read_holder(lock)
             if _is_alive(holder) or time.monotonic() > deadline:
-                since = datetime.fromtimestamp(holder.get("since", 0), UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+                since = format_time(holder.get("since", 0))
                 raise Locked(
-                    f"cluster {cluster} is locked: {holder.get('owner', 'somebody')} runs "
-                    f"{holder.get('operation', 'something')} (process {holder.get('pid', 'unknown')}) since {since}",
-                    hint="Wait until that run has finished. The lock of a dead run is released by itself.",
+                    f"cluster {cluster} is locked: {holder.get('owner', 'someone')} has been running "
+                    f"{holder.get('operation', 'a command')} (process {holder.get('pid', 'unknown')}) since {since}",
+                    hint="Wait until that run has finished. If it dies, this lock is released automatically.",
                 ) from None
-            time.sleep(POLL_INTERVAL)  # that run is dead, but what it started on the nodes is not over
+            time.sleep(POLL_INTERVAL)  # that run is dead, but its child processes are still running
     body = {"operation": operation, "owner": user_and_host(), "pid": os.getpid(), "since": int(time.time())}
     os.ftruncate(lock, 0)
     os.pwrite(lock, json.dumps(body).encode(), 0)
@@ -167,7 +170,7 @@ def _is_alive(holder: Mapping[str, Any]) -> bool:
 
 
 def is_running(cluster: str, pid: int) -> bool:
-    """Whether a run's process lives and holds the cluster's lock."""
+    """Return whether a run's process is alive and holds the cluster's local lock."""
     try:
         lock = os.open(state_dir() / "clusters" / cluster / "lock", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -185,25 +188,25 @@ def is_running(cluster: str, pid: int) -> bool:
 
 
 class Listener(Protocol):
-    """Shows a run while it runs."""
+    """Displays a run's progress."""
 
     def begin(self, step: str) -> None:
         """Show that a step has started."""
 
     def end(self, step: str, outcome: str, seconds: float) -> None:
-        """Show that a step is done, failed or interrupted."""
+        """Show that a step has finished, failed, or been interrupted."""
 
     def status(self, text: str) -> None:
         """Show what is happening now; the next call replaces it."""
 
     def say(self, text: str) -> None:
-        """Show a line and keep it."""
+        """Print a permanent line."""
 
     def event(self, event: Mapping[str, Any]) -> None:
-        """Show an event of a playbook."""
+        """Show a playbook event."""
 
 
-Confirm = Callable[[str], None]  # shows a plan; Refused unless the user agrees to it
+Confirm = Callable[[str], None]  # shows a plan, and raises Refused unless the user confirms it
 
 
 class Step(Protocol):
@@ -228,13 +231,13 @@ def step_reporter(run: Run, listener: Listener) -> Step:
     return step
 
 
-RESUME = """Run the same command again to resume. Until then the cluster may stay locked for you;
-  to let someone else continue: cpkit unlock."""
+RESUME = """Run the same command again to resume. Until then, you may still hold the cluster lock.
+  To let someone else continue: cpkit unlock."""
 
 
 @contextmanager
 def explain_interrupt(run: Run, hint: str = RESUME) -> Iterator[None]:
-    """Tell a user who pressed Ctrl-C what was interrupted, and how to go on."""
+    """Turn Ctrl-C into an error that names the interrupted step and explains how to resume."""
     try:
         yield
     except KeyboardInterrupt:
@@ -246,7 +249,7 @@ def explain_interrupt(run: Run, hint: str = RESUME) -> Iterator[None]:
 
 
 class Meter:
-    """Shows how far a stream has come, and how fast."""
+    """Shows a stream's progress and speed."""
 
     def __init__(self, listener: Listener, total: int) -> None:
         self._listener, self._total = listener, total
