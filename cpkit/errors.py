@@ -23,7 +23,7 @@ class Exit(IntEnum):
 # Private keys, which a user may pass by mistake as a name or path, and passwords in URLs.
 _SECRET = re.compile(
     r"(?is)(?<=AGE-SECRET-KEY-)\w{2,}|(?<=AGE-PLUGIN-)[\w-]+|(?<=PRIVATE KEY-----).+"
-    r"|(?<=//)(?:[^/\s:?\[]*:(?!\d+/)\S*|[^/\s]*:[^/\s]*)(?=@)"  # a password may contain a slash; a port is not a password
+    r"|(?<=//)(?:[^/\s:?\[]*:(?!\d+/)\S*|[^/\s]*:[^/\s]*)(?=@)"  # allows a slash in a password, but skips ports
 )
 
 
@@ -32,7 +32,7 @@ def without_secrets(text: str) -> str:
     return _SECRET.sub("…", text)
 
 
-# Control characters, bidirectional overrides, and lone surrogates. Tabs, newlines, and zero-width joiners are allowed.
+# Control characters, bidirectional overrides, and lone surrogates. Tabs, newlines, and joiners are allowed.
 _CONTROLS = re.compile(
     "[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]"
 )

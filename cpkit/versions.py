@@ -80,7 +80,7 @@ class VersionTable:
         known = ", ".join(self.minors)
         row = self.minors.get(version.series)
         if row is None:
-            raise UsageError(f"Kubernetes {version.series} is not supported", hint=f"Use one of: {known}.")
+            raise UsageError(f"Kubernetes {version.series} is not supported", hint=f"Supported versions: {known}.")
         if version < row.floor:
             raise UsageError(f"Kubernetes {version} is older than the oldest supported patch {row.floor}")
         return row

@@ -1,4 +1,4 @@
-"""Run cpkit's commands, and turn errors into messages and exit codes."""
+"""The command table, and the entry point that turns errors into messages and exit codes."""
 
 import resource
 import sys
@@ -58,14 +58,14 @@ COMMANDS = {name: command for group in COMMAND_GROUPS.values() for name, command
 
 
 class LazyGroup(TyperGroup):
-    """Lists every command, and imports only the one that is called."""
+    """Lists all commands, but imports only the one that is run."""
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
-        """The names of all commands, in reading order."""
+        """Return the names of all commands, in the order of `cpkit --help`."""
         return list(COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
-        """A command's name and help, which is enough to list it."""
+        """Return a stub with the command's name and summary, which is enough to list it."""
         return TyperCommand(cmd_name, short_help=COMMANDS[cmd_name][1]) if cmd_name in COMMANDS else None
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
@@ -76,7 +76,7 @@ class LazyGroup(TyperGroup):
                 formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in group.items()])
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """The command that is called or completed, imported now."""
+        """Import the command that is being run or completed."""
         args = compat.translate(args)
         if args[0] == "help":
             args = [*args[1:], "--help"]
@@ -117,8 +117,8 @@ def root(
 
 def main() -> None:
     """Run the command line and turn every CpkitError into a message and an exit code."""
-    with suppress(ValueError):  # the limit is lower already
-        resource.setrlimit(resource.RLIMIT_CORE, (1, 1))  # no core dump, which would hold keys; 0 still feeds a pipe
+    with suppress(ValueError):  # the limit is already lower
+        resource.setrlimit(resource.RLIMIT_CORE, (1, 1))  # core dumps would contain keys; 0 still dumps to a pipe
     try:
         app(standalone_mode=True)
     except CpkitError as error:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from cpkit.cli.options import OutputFormat, OutputOption, echo, examples, new_app, print_result, run_view
+from cpkit.cli.options import OutputFormat, OutputOption, echo, examples, new_app, print_json, print_result, run_view
 from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -64,33 +64,25 @@ def fetch(
     By default, binaries come from the upstream release site. Failed requests are retried, and interrupted downloads
     resume. cpkit builds the binaries from Go modules only if the site is unreachable or returns 403 or 404.
     """
-    from cpkit.output.artifacts import entry_json
+    from cpkit.output.artifacts import entry_json, fetched_text
 
     entries = _fetch(Wanted(version, etcd_version, arch or "", only, image, inventory), source, output)
-    lines = (
-        f"{each.target}: {len(each.binaries)} binaries, {_size(each.size)}, in {each.directory}" for each in entries
-    )
-    print_result(output, "\n".join(lines), artifacts=[*map(entry_json, entries)])
+    print_result(output, fetched_text(entries), artifacts=[*map(entry_json, entries)])
 
 
 @artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
 def list_(output: OutputOption = "table") -> None:
     """List cached binaries and their sources."""
     from cpkit.binaries.cache import Cache
-    from cpkit.output.artifacts import entry_json
+    from cpkit.output.artifacts import cache_page, entry_json
+    from cpkit.output.terminal import Terminal
 
     cache = Cache.default()
     entries = [entry for target in cache.targets() if (entry := cache.read(target))]
     if output == "json":
-        echo(json.dumps([entry_json(entry) for entry in entries], indent=2))
-    elif not entries:
-        echo("The cache is empty. Fill it with `cpkit artifacts fetch`.")
-    for entry in entries if output == "table" else ():
-        origin = f"built with {entry.origin.build['go']}" if entry.origin.build else f"from {entry.origin.place}"
-        echo(str(entry.target), bold=True, nl=False)
-        echo(f"  {_size(entry.size)}, {origin}, {entry.fetched.astimezone():%Y-%m-%d %H:%M}")
-        for binary in entry.binaries:
-            echo(f"  {binary.path}")
+        print_json([entry_json(entry) for entry in entries])
+    else:
+        Terminal().print(cache_page(entries), soft_wrap=True)
 
 
 @artifacts_app.command(epilog=examples("cpkit artifacts verify", "cpkit artifacts verify --drop"))
@@ -106,13 +98,13 @@ def verify(
     from cpkit.output.artifacts import target_json
 
     cache = Cache.default()
-    found = {target: cache.verify(target) for target in cache.targets()}
+    results = {target: cache.verify(target) for target in cache.targets()}
     if output == "json":
-        echo(json.dumps([target_json(target) | {"problems": each} for target, each in found.items()], indent=2))
+        print_json([target_json(target) | {"problems": problems} for target, problems in results.items()])
     else:
-        for target, problems in found.items():
+        for target, problems in results.items():
             echo(f"{target}: {'; '.join(problems) or 'OK'}")
-    damaged = [target for target, problems in found.items() if problems]
+    damaged = [target for target, problems in results.items() if problems]
     for target in damaged if drop else ():
         cache.drop(target)
         echo(f"{target}: removed; fetch it again with `cpkit artifacts fetch`", err=True)
@@ -156,9 +148,7 @@ def export(
         export(entries, destination, view)
     then = f"On the other machine: cpkit artifacts fetch --source {destination.name}"
     if names := [entry.target.product.title for entry in entries if isinstance(entry.target, OwnImage)]:
-        then = (
-            f"For the nodes to import the images, set in the inventory:\n  artifacts_source: /PATH/{destination.name}"
-        )
+        then = f"To import the images on the nodes, add to the inventory:\n  artifacts_source: /PATH/{destination.name}"
         then += f"\n  containerd_images: {json.dumps(names)}"
     text = f"Exported {', '.join(str(entry.target) for entry in entries)} to {destination}\n{then}"
     print_result(output, text, bundle=destination, artifacts=[target_json(entry.target) for entry in entries])
@@ -166,7 +156,7 @@ def export(
 
 @dataclass(frozen=True)
 class Wanted:
-    """What the options ask for."""
+    """The artifacts that the options select."""
 
     versions: list[str]
     etcd: str
@@ -177,7 +167,7 @@ class Wanted:
 
 
 def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
-    """Fetch what is wanted; a mirror of an earlier release has the version that was the default then."""
+    """Fetch the selected artifacts. Fall back to the old default version, which mirrors from earlier releases have."""
     from cpkit.binaries.web import NotThere
     from cpkit.versions import version_table
 
@@ -193,7 +183,7 @@ def _fetch(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
 
 
 def _fetch_each(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entry]":
-    """A mirror may lack what earlier releases did not install."""
+    """Fetch each target. Only warn if a mirror lacks components that earlier releases did not install."""
     from cpkit.binaries.cache import CNI, CONTAINERD, METRICS_SERVER, PRODUCTS, RUNC
     from cpkit.binaries.fetch import OPEN, Registries, fetch, image_targets
     from cpkit.binaries.web import NotThere
@@ -215,13 +205,13 @@ def _fetch_each(wanted: Wanted, source: str, output: OutputFormat) -> "list[Entr
     targets = [target for text in wanted.versions or [""] for target in _version_targets(text, wanted)]
     targets = [*images, *(target for target in targets if wanted.only in {None, target.product.name})]
     with run_view(output) as view:
-        for each in dict.fromkeys(target for target in targets if target.product not in unused):
+        for artifact in dict.fromkeys(target for target in targets if target.product not in unused):
             try:
-                entries.append(fetch(each, source=source, progress=view, registries=registries))
+                entries.append(fetch(artifact, source=source, progress=view, registries=registries))
             except NotThere:
-                if source == "auto" or each.product not in {CONTAINERD, RUNC, CNI, METRICS_SERVER}:
+                if source == "auto" or artifact.product not in {CONTAINERD, RUNC, CNI, METRICS_SERVER}:
                     raise
-                view.say(f"Warning: the source lacks {each}. For clusters that use it, export a new bundle.")
+                view.say(f"Warning: the source lacks {artifact}. For clusters that use it, export a new bundle.")
     return entries
 
 
@@ -230,7 +220,7 @@ def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
     from cpkit.versions import Version, version_table
 
     table = version_table()
-    if wanted.etcd and text.count(".") == 2:  # both as they run, which drills of adopted clusters need
+    if wanted.etcd and text.count(".") == 2:  # exact versions, which drills of adopted clusters need
         kubernetes, etcd = Version.parse(text), Version.parse(wanted.etcd)
     else:
         kubernetes = table.meant(text)
@@ -240,7 +230,3 @@ def _version_targets(text: str, wanted: Wanted) -> "tuple[Target, ...]":
             raise UsageError(f"etcd {etcd} is older than {row.etcd_floor}, the oldest for Kubernetes {row.kubernetes}")
     supported = kubernetes.series in table.minors
     return node_targets(kubernetes, etcd, Extras(runtime=supported, metrics=supported), wanted.arch)
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e6:.1f} MB"

@@ -1,6 +1,5 @@
 """cpkit backup."""
 
-import json
 import signal
 import time
 from collections.abc import Iterator
@@ -35,6 +34,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
 )
@@ -53,19 +53,19 @@ ScratchOption = Annotated[
 
 
 def _read_spec(inventory: str) -> "ClusterSpec | None":
-    """Read the inventory, if one is given: a store can be read without."""
+    """Read the inventory if one is given. A backup location can be used without one."""
     from cpkit.inventory.load import load_inventory
 
     return load_inventory(inventory).spec if inventory else None
 
 
 @contextmanager
-def _open_store(given: str, inventory: str) -> Iterator[tuple["Store", str, "Trust"]]:
-    """Open the store that is given, or the inventory's; with the cluster's name, or "" without an inventory."""
+def _open_store(location: str, inventory: str) -> Iterator[tuple["Store", str, "Trust"]]:
+    """Open the backup location. Also yield the cluster's name, or "" without an inventory, and whom to trust."""
     from cpkit.backup.store import open_store
 
     spec = _read_spec(inventory)
-    with open_store(store_location_of(given, spec)) as opened:
+    with open_store(store_location_of(location, spec)) as opened:
         yield opened, spec.cluster_name if spec else "", trust_of(spec)
 
 
@@ -114,7 +114,7 @@ def take(
     from cpkit.output.backup import backup_summary
 
     if include_keys_in_clear and not no_encrypt:
-        raise UsageError("--include-keys-in-clear needs --no-encrypt")
+        raise UsageError("--include-keys-in-clear requires --no-encrypt")
     cluster = load_cluster(inventory, ask_become_pass)
     key = encryption_wanted(
         cluster.spec.backup_recipients,
@@ -146,8 +146,11 @@ def list_(
     from cpkit.output.backup import catalog_text
 
     with _open_store(store, inventory) as (opened, cluster, trust):
-        found = read_catalog(opened, "" if everything else cluster)
-    echo(_to_json({"store": str(opened), **asdict(found)}) if output == "json" else catalog_text(found, opened, trust))
+        catalog = read_catalog(opened, "" if everything else cluster)
+    if output == "json":
+        print_json({"store": str(opened), **asdict(catalog)})
+    else:
+        echo(catalog_text(catalog, opened, trust))
 
 
 @backup_app.command(epilog=examples("cpkit backup show latest -i prod", "cpkit backup show latest -i prod -o json"))
@@ -164,7 +167,10 @@ def show(
 
     with _open_store(store, inventory) as (opened, cluster, trust):
         manifest = find_backup(opened, name, cluster, trust)
-    echo(_to_json(asdict(manifest)) if output == "json" else backup_text(manifest, trust))
+    if output == "json":
+        print_json(asdict(manifest))
+    else:
+        echo(backup_text(manifest, trust))
 
 
 @backup_app.command(
@@ -204,25 +210,25 @@ def verify(
     from cpkit.runs.run import Meter
 
     if scratch and not drill:
-        raise UsageError("--scratch needs --drill")
+        raise UsageError("--scratch requires --drill")
     if bool(name) == everything:
-        raise UsageError("name a backup, or pass --all", hint="The newest one is called latest.")
+        raise UsageError("specify either a backup name or --all", hint="Use `latest` for the newest backup.")
     view, code, results = run_view(), Exit.OK, []
     with _open_store(store, inventory) as (opened, cluster, trust):
-        one = () if everything else (find_backup(opened, name, cluster, trust),)
-        backups = one or read_catalog(opened, cluster).backups
+        named = () if everything else (find_backup(opened, name, cluster, trust),)
+        backups = named or read_catalog(opened, cluster).backups
         if not backups:
-            raise NoSuchBackup(f"{opened} holds no backup{f' of {cluster}' if cluster else ''}")
+            raise NoSuchBackup(f"no backups{f' of {cluster}' if cluster else ''} found in {opened}")
         key = decryption_wanted(backups, identity, passphrase_file)
         for manifest in backups:
             result: dict[str, Any] = {"name": manifest.name, "sound": True, "problem": "", "hint": "", "drill": None}
-            its_key = key_for(manifest, key, allow_unencrypted=allow_unencrypted)
+            backup_key = key_for(manifest, key, allow_unencrypted=allow_unencrypted)
             try:
                 if drill:
-                    result["drill"] = asdict(run_drill(DrillOptions(opened, manifest, its_key, scratch), view))
+                    result["drill"] = asdict(run_drill(DrillOptions(opened, manifest, backup_key, scratch), view))
                 else:
                     advance = Meter(view, manifest.snapshot.size).advance
-                    verify_backup(opened, manifest, its_key, advance=advance)
+                    verify_backup(opened, manifest, backup_key, advance=advance)
                     note_check(opened, manifest, view)
             except CpkitError as error:
                 code = max(code, error.code)
@@ -233,7 +239,7 @@ def verify(
             if output == "table":
                 echo(verification_text(result, manifest, trust))
     if output == "json":
-        echo(_to_json(results))
+        print_json(results)
     raise typer.Exit(code)
 
 
@@ -265,8 +271,8 @@ def open_(
     from cpkit.output.backup import OPENED
 
     view = run_view(output)
-    for each in (signal.SIGTERM, signal.SIGHUP):  # clean up when the terminal is closed, too
-        signal.signal(each, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP):  # clean up when the terminal is closed, too
+        signal.signal(number, signal.default_int_handler)
     with _open_store(store, inventory) as (opened, cluster, trust):
         manifest = find_backup(opened, name, cluster, trust)
         key = decryption_wanted((manifest,), identity, passphrase_file)
@@ -320,8 +326,10 @@ def prune(
     from cpkit.output.backup import prune_text
 
     spec = _read_spec(inventory)
-    given = {"last": keep_last, "daily": keep_daily, "weekly": keep_weekly, "monthly": keep_monthly}
-    rules = {name: getattr(spec, f"backup_keep_{name}", 0) if count is None else count for name, count in given.items()}
+    requested = {"last": keep_last, "daily": keep_daily, "weekly": keep_weekly, "monthly": keep_monthly}
+    rules = {
+        name: getattr(spec, f"backup_keep_{name}", 0) if count is None else count for name, count in requested.items()
+    }
     with open_store(store_location_of(store, spec)) as opened:
         trust = trust_of(spec)
         plan = plan_prune(opened, spec.cluster_name if spec else "", Retention(**rules), now(), trust)
@@ -336,7 +344,7 @@ def prune(
             confirm_with(view, yes=yes)(text)
             prune_backups(opened, plan, view.say)
             text = f"Deleted {len(plan.deleted)} of {len(plan.backups)} backups."
-        deleted = [each.name for each in plan.deleted]
+        deleted = [backup.name for backup in plan.deleted]
         print_result(output, text, deleted=deleted, leftovers=plan.leftovers, untrusted=untrusted, dry_run=dry_run)
 
 
@@ -362,7 +370,8 @@ def delete(
 
     if name == LATEST:
         raise UsageError(
-            "name the backup: given again, latest would delete the next one", hint="See: cpkit backup list"
+            "cannot delete `latest`: repeating the command would delete another backup",
+            hint="Use the backup's name: cpkit backup list",
         )
     with _open_store(store, inventory) as (opened, cluster, trust):
         try:
@@ -370,9 +379,9 @@ def delete(
         except NoSuchBackup:
             if not ignore_not_found:
                 raise
-            print_result(output, f"{opened} holds no backup {name}.", deleted=[])
+            print_result(output, f"Backup {name} not found in {opened}.", deleted=[])
             return
-        confirm_with(run_view(), yes=yes)(f"Delete this backup for good:\n{backup_text(manifest, trust)}")
+        confirm_with(run_view(), yes=yes)(f"Permanently delete this backup:\n{backup_text(manifest, trust)}")
         delete_backup(opened, manifest)
     print_result(output, f"Deleted {manifest.name}.", deleted=[manifest.name])
 
@@ -390,7 +399,3 @@ def key(
 
     recipient = make_identity(file.expanduser())
     print_result(output, recipient, recipient=recipient, identity=file.expanduser())
-
-
-def _to_json(value: Any) -> str:
-    return json.dumps(value, indent=2, default=str)

@@ -53,11 +53,14 @@ LostOption = Annotated[
 PASSPHRASE_LENGTH = 8
 
 
-def store_location_of(given: str, spec: "ClusterSpec | None") -> str:
-    place = given or (spec.backup_store if spec else "")
-    if not place:
-        raise UsageError("no store is given", hint="Pass --store STORE, or set backup_store in the inventory.")
-    return place if ":" in place else str(Path(place).expanduser().absolute())
+def store_location_of(option: str, spec: "ClusterSpec | None") -> str:
+    """Return the backup location from --store, or else from the inventory."""
+    location = option or (spec.backup_store if spec else "")
+    if not location:
+        raise UsageError(
+            "no backup location specified", hint="Pass --store STORE, or set backup_store in the inventory."
+        )
+    return location if ":" in location else str(Path(location).expanduser().absolute())
 
 
 def trust_of(spec: "ClusterSpec | None") -> "Trust":
@@ -75,49 +78,49 @@ def encryption_wanted(
     passphrase_file: Path | None = None,
     no_encrypt: bool = False,
 ) -> "EncryptWith":
-    """Read the key that the options name; by default the inventory's configured recipients."""
+    """Read the encryption key that the options select. The default is the inventory's recipients."""
     from cpkit.backup import keys
 
     public, secret = bool(recipient or recipients_file), passphrase or passphrase_file is not None
     if sum((public, secret, no_encrypt)) > 1:
-        raise UsageError("recipients, a passphrase and --no-encrypt exclude one another")
+        raise UsageError("recipients, a passphrase, and --no-encrypt are mutually exclusive")
     if no_encrypt:
         return None
     if passphrase_file:
         return keys.read_passphrase(passphrase_file)
     if passphrase:
         return keys.Passphrase(_ask_passphrase(new=True))
-    given = configured
+    recipients = configured
     if public:
-        given = [*(recipient or ()), *(keys.read_recipients(recipients_file) if recipients_file else ())]
-    if not given:
+        recipients = [*(recipient or ()), *(keys.read_recipients(recipients_file) if recipients_file else ())]
+    if not recipients:
         raise UsageError(
-            "a backup holds every secret of the cluster, and no key to encrypt it with is given",
-            hint="Make a key with `cpkit backup key FILE` and set backup_recipients in the inventory, or pass\n"
-            "  --recipient, --passphrase or --no-encrypt.",
+            "no encryption key specified, and a backup contains all of the cluster's secrets",
+            hint="Generate a key with `cpkit backup key FILE` and set backup_recipients in the inventory, or pass\n"
+            "  --recipient, --passphrase, or --no-encrypt.",
         )
-    return keys.recipients(given)
+    return keys.recipients(recipients)
 
 
 def decryption_wanted(
     backups: "Sequence[Manifest]", identity: Path | None, passphrase_file: Path | None
 ) -> "DecryptWith":
-    """Read the key for these backups; a passphrase that is needed and not given is asked for."""
+    """Read the decryption key for these backups. Prompt for a passphrase if one is needed and none was given."""
     from cpkit.backup import keys
 
     if identity and passphrase_file:
-        raise UsageError("--identity and --passphrase-file exclude one another")
+        raise UsageError("--identity and --passphrase-file are mutually exclusive")
     if identity:
         return keys.read_identities(identity)
     if passphrase_file:
         return keys.read_passphrase(passphrase_file)
-    if any(each.encryption == "passphrase" for each in backups) and sys.stdin.isatty():
+    if any(backup.encryption == "passphrase" for backup in backups) and sys.stdin.isatty():
         return keys.Passphrase(_ask_passphrase(new=False))
     return None
 
 
 def key_for(manifest: "Manifest", key: "DecryptWith", *, allow_unencrypted: bool) -> "DecryptWith":
-    """The key to read this backup with; none for one in clear that the user accepts."""
+    """Return the key for this backup, or None for an unencrypted backup that the user accepts."""
     return None if allow_unencrypted and manifest.encryption == "none" else key
 
 

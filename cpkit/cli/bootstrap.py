@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,7 +14,6 @@ from cpkit.cli.options import (
     InventoryOption,
     KubeconfigOption,
     MergeOption,
-    OutputFormat,
     OutputOption,
     YesOption,
     confirm_by_name,
@@ -27,10 +26,6 @@ from cpkit.cli.options import (
     run_view,
     split_names,
 )
-
-if TYPE_CHECKING:
-    from cpkit.health.preflight_report import PreflightReport
-
 
 preflight_app = new_app()
 
@@ -53,22 +48,17 @@ def preflight(
     Exit codes: 0 ready, 3 a check failed, 4 a node's state is unknown.
     """
     from cpkit.health.preflight_report import run_preflight
+    from cpkit.output.preflight import preflight_json, preflight_page
+    from cpkit.output.terminal import Terminal
 
     cluster = load_cluster(inventory, ask_become_pass, "bootstrap")
     with run_view() as view:
         report = run_preflight(cluster, ignore=split_names(ignore), progress=view.status)
-    _print_preflight(report, output)
-    raise typer.Exit(report.exit_code)
-
-
-def _print_preflight(report: "PreflightReport", output: OutputFormat) -> None:
-    from cpkit.output.preflight import preflight_json, preflight_page
-    from cpkit.output.terminal import Terminal
-
     if output == "json":
         echo(json.dumps(preflight_json(report), indent=2, ensure_ascii=False))
     else:
         Terminal().print(preflight_page(report))
+    raise typer.Exit(report.exit_code)
 
 
 bootstrap_app = new_app()
@@ -155,11 +145,6 @@ def reset(
     key = encryption_wanted(cluster.spec.backup_recipients) if wanted else None
     options = ResetOptions(no_backup, split_names(lost), key, dry_run)
     with run_view(output) as view:
-        done = reset(cluster, options, view, confirm=confirm_by_name(view, cluster.name, confirm))
-    print_result(
-        output,
-        reset_summary(inventory, cluster.name, done),
-        changed=done.done,
-        backup=done.backup,
-        directory=done.directory,
-    )
+        result = reset(cluster, options, view, confirm=confirm_by_name(view, cluster.name, confirm))
+    text = reset_summary(inventory, cluster.name, result)
+    print_result(output, text, changed=result.done, backup=result.backup, directory=result.directory)

@@ -10,6 +10,7 @@ from cpkit.cli.options import (
     AskBecomePassOption,
     DryRunOption,
     InventoryOption,
+    MergeOption,
     OutputFormat,
     OutputOption,
     YesOption,
@@ -83,7 +84,7 @@ def certs(
         console.print(certs_page(snapshot, findings, width=console.width, wide=wide))
     first = first_to_expire(credentials(snapshot))
     if fail_under is not None and first is not None and (first.days_left or 0.0) < fail_under:
-        echo(f"{first.name} on {first.node} expires in {first.days_left:.1f} days, under {fail_under:g}", err=True)
+        echo(f"{first.name} on {first.node} expires in {first.days_left:.1f} days, less than {fail_under:g}", err=True)
         raise typer.Exit(Exit.REFUSED)
     raise typer.Exit(exit_code(findings))
 
@@ -151,9 +152,7 @@ def rotate_certs(
     kubeconfig: Annotated[
         Path | None, typer.Option(help="Write a new admin kubeconfig to this path afterward.", show_default=False)
     ] = None,
-    merge: Annotated[
-        bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")
-    ] = False,
+    merge: MergeOption = False,
     ask_become_pass: AskBecomePassOption = False,
     output: OutputOption = "table",
 ) -> None:
@@ -200,15 +199,17 @@ def rotate_certs(
 def _refuse_contradictions(
     cas: "tuple[Name, ...]", pause: bool | None, csr_dir: Path | None, *, selected: bool, recover: bool
 ) -> None:
-    """Refuse options that belong to different things to do."""
+    """Reject options that belong to different modes of the command."""
     if csr_dir and (cas or recover):
-        raise UsageError("--csr-dir cannot be combined with --ca, --service-account or --recover-expired")
+        raise UsageError("--csr-dir cannot be combined with --ca, --service-account, or --recover-expired")
     if cas and (selected or recover):
-        raise UsageError("--ca and --service-account renew all certificates; omit --all, --only, --days and others")
+        raise UsageError(
+            "--ca and --service-account renew all certificates; omit --all, --only, --days, and --recover-expired"
+        )
     if recover and selected:
-        raise UsageError("--recover-expired renews all that has expired; omit --all, --only and --days")
+        raise UsageError("--recover-expired renews all expired certificates; omit --all, --only, and --days")
     if pause is not None and not cas:
-        raise UsageError("--pause-before-distrust and --distrust-now need --ca or --service-account")
+        raise UsageError("--pause-before-distrust and --distrust-now require --ca or --service-account")
 
 
 def _renew(
@@ -220,26 +221,26 @@ def _renew(
     recover: bool,
     yes: bool,
 ) -> None:
-    """Renew certificates one node at a time, or on all nodes at once where they have expired."""
+    """Renew certificates one node at a time, or on all nodes at once if they have expired."""
     from cpkit.operations.rotate_certs import recover_expired_certificates, rotate_certs
     from cpkit.output.rotation import renewal_summary
 
     with run_view(output) as view:
-        carry_out = recover_expired_certificates if recover else rotate_certs
-        done = carry_out(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    fields = {"renewed": len(done.renewed), "nodes": done.plan.order, "availability": done.availability}
-    text = renewal_summary(inventory, cluster.name, options, done)
-    print_result(output, text, plan=done.plan.target.to_journal(), **fields, directory=done.directory)
-    if options.dry_run and done.plan.refused:
+        operation = recover_expired_certificates if recover else rotate_certs
+        result = operation(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    fields = {"renewed": len(result.renewed), "nodes": result.plan.order, "availability": result.availability}
+    text = renewal_summary(inventory, cluster.name, options, result)
+    print_result(output, text, plan=result.plan.target.to_journal(), **fields, directory=result.directory)
+    if options.dry_run and result.plan.refused:
         raise typer.Exit(Exit.REFUSED)
 
 
-def _selected_cas(given: frozenset[str], *, service_account: bool) -> "tuple[Name, ...]":
+def _selected_cas(requested: frozenset[str], *, service_account: bool) -> "tuple[Name, ...]":
     from cpkit.pki.ca_rotation import CA_NAMES
 
     cas = {name.replace("_", "-"): name for name in CA_NAMES if name != "service_account"}
-    require_known(given, [*cas, "all"], "a CA")
-    wanted = set(cas.values()) if "all" in given else {cas[name] for name in given}
+    require_known(requested, [*cas, "all"], "a CA")
+    wanted = set(cas.values()) if "all" in requested else {cas[name] for name in requested}
     return tuple(name for name in CA_NAMES if name in wanted or (service_account and name == "service_account"))
 
 
@@ -251,32 +252,38 @@ def _rotate_ca(
     from cpkit.output.rotation import ca_rotation_summary
 
     with run_view(output) as view:
-        done = rotate_ca(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    plan = format_ca_plan(cluster, done.plan, done.pause)
+        result = rotate_ca(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    plan = format_ca_plan(cluster, result.plan, result.pause)
     print_result(
         output,
-        f"{plan}{DRY_RUN}" if options.dry_run else ca_rotation_summary(inventory, cluster, done),
-        authorities=done.plan.names,
-        resumed=done.plan.resumed,
-        paused=done.paused,
-        until=done.until,
-        proven=done.proven,
-        availability=done.availability,
-        failed=done.failed,
-        seconds=done.seconds,
-        directory=done.directory,
+        f"{plan}{DRY_RUN}" if options.dry_run else ca_rotation_summary(inventory, cluster, result),
+        authorities=result.plan.names,
+        resumed=result.plan.resumed,
+        paused=result.paused,
+        until=result.until,
+        proven=result.proven,
+        availability=result.availability,
+        failed=result.failed,
+        seconds=result.seconds,
+        directory=result.directory,
     )
 
 
 def _use_external_ca(
-    inventory: str, cluster: "Cluster", folder: Path, options: "RotateCertsOptions", output: OutputFormat, *, yes: bool
+    inventory: str,
+    cluster: "Cluster",
+    directory: Path,
+    options: "RotateCertsOptions",
+    output: OutputFormat,
+    *,
+    yes: bool,
 ) -> None:
     from cpkit.operations.external_ca import rotate_with_external_ca
     from cpkit.output.rotation import external_ca_summary
 
     with run_view(output) as view:
-        done = rotate_with_external_ca(cluster, folder, options, view, confirm=confirm_with(view, yes=yes))
-    text = external_ca_summary(inventory, cluster.name, folder, done, dry_run=options.dry_run)
-    taken = [{"node": node, "leaf": leaf, "serial": serial} for (node, leaf), serial in done.installed]
-    fields = {"availability": done.availability, "directory": done.directory}
-    print_result(output, text, asked=done.requested, taken=taken, **fields)
+        result = rotate_with_external_ca(cluster, directory, options, view, confirm=confirm_with(view, yes=yes))
+    text = external_ca_summary(inventory, cluster.name, directory, result, dry_run=options.dry_run)
+    installed = [{"node": node, "leaf": leaf, "serial": serial} for (node, leaf), serial in result.installed]
+    fields = {"availability": result.availability, "directory": result.directory}
+    print_result(output, text, asked=result.requested, taken=installed, **fields)

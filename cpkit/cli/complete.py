@@ -1,4 +1,4 @@
-"""What Tab offers. It asks no machine and no remote store, and says nothing of what is wrong."""
+"""Shell completion. It never contacts a host or a remote backup location, and never prints errors."""
 
 import os
 from contextlib import suppress
@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 
 
 def inventories() -> list[str]:
-    """The names of inventories and labs."""
+    """Complete the names of inventories and labs."""
     from cpkit.paths import named_inventories
 
     return [name for names in named_inventories() for name in names]
 
 
 def nodes(ctx: typer.Context) -> list[str]:
-    """The nodes of the inventory that was named before."""
+    """Complete the node names of the inventory given earlier on the command line."""
     cluster = _cluster(ctx)
     return [node.name for node in cluster.nodes] if cluster else []
 
 
 def backups(ctx: typer.Context) -> list[str]:
-    """The backups in a store that is a directory."""
+    """Complete the names of backups stored in a local directory."""
     from cpkit.backup.catalog import read_catalog
     from cpkit.backup.store import open_store
 
@@ -36,10 +36,8 @@ def backups(ctx: typer.Context) -> list[str]:
     with suppress(CpkitError, OSError):
         if store and ":" not in store:
             with open_store(str(Path(store).expanduser().absolute())) as opened:
-                return [
-                    "latest",
-                    *(each.name for each in read_catalog(opened, cluster.name if cluster else "").backups),
-                ]
+                catalog = read_catalog(opened, cluster.name if cluster else "")
+                return ["latest", *(backup.name for backup in catalog.backups)]
     return ["latest"]
 
 

@@ -1,6 +1,5 @@
 """cpkit encryption."""
 
-import json
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -17,6 +16,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
 )
@@ -50,12 +50,12 @@ def status_(
     from cpkit.operations.rotate_encryption_key import encryption_status
     from cpkit.output.encryption import encryption_json, encryption_text
 
-    found = encryption_status(load_cluster(inventory, ask_become_pass, "rotate-encryption-key"))
-    code, problems = _judge_encryption(found)
+    status = encryption_status(load_cluster(inventory, ask_become_pass, "rotate-encryption-key"))
+    code, problems = _judge_encryption(status)
     if output == "json":
-        echo(json.dumps({**encryption_json(found), "problems": problems}, indent=2))
+        print_json({**encryption_json(status), "problems": problems})
     else:
-        echo(encryption_text(found, problems))
+        echo(encryption_text(status, problems))
     raise typer.Exit(code)
 
 
@@ -97,27 +97,32 @@ def rotate(
     location = store_location_of(store, cluster.spec) if wanted else ""
     with run_view(output) as view:
         options = EncryptionOptions(location, no_backup, key, dry_run)
-        done = rotate_encryption_key(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    plan = format_key_plan(cluster.name, done.plan)
-    text = f"{plan}{DRY_RUN}" if dry_run else key_rotation_summary(cluster.name, done)
-    fields: dict[str, Any] = {"stored": done.stored, "availability": done.availability, "backup": done.backup}
-    fields |= {"written": done.written, "rate": round(done.rate), "failed": done.failed, "seconds": done.seconds}
-    print_result(output, text, key=done.plan.new.name, dry_run=dry_run, **fields)
+        result = rotate_encryption_key(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    plan = format_key_plan(cluster.name, result.plan)
+    text = f"{plan}{DRY_RUN}" if dry_run else key_rotation_summary(cluster.name, result)
+    fields: dict[str, Any] = {"stored": result.stored, "availability": result.availability, "backup": result.backup}
+    fields |= {
+        "written": result.written,
+        "rate": round(result.rate),
+        "failed": result.failed,
+        "seconds": result.seconds,
+    }
+    print_result(output, text, key=result.plan.new.name, dry_run=dry_run, **fields)
 
 
-def _judge_encryption(found: "EncryptionStatus") -> tuple[int, list[str]]:
-    """The exit code, and every problem."""
-    readings = list(found.readings.values())
-    unknown = [f"{each.node}: unknown: {each.error}" for each in readings if each.error]
-    unknown += [f"{each.node}: its API server does not answer" for each in readings if not (each.error or each.loaded)]
-    unknown += [f"objects were not counted: {found.counted}"] if found.counted else []
-    known = [each for each in readings if each.configuration]
-    wrong = [f"{each.node}: the API server uses another file" for each in known if each.loaded and not each.in_use]
-    if len({each.digest for each in known}) > 1:
-        wrong.append("the nodes' files differ; continue with: cpkit encryption rotate")
+def _judge_encryption(status: "EncryptionStatus") -> tuple[int, list[str]]:
+    """Return the exit code and all problems."""
+    readings = list(status.readings.values())
+    unknown = [f"{row.node}: unknown: {row.error}" for row in readings if row.error]
+    unknown += [f"{row.node}: API server is not responding" for row in readings if not (row.error or row.loaded)]
+    unknown += [f"objects were not counted: {status.counted}"] if status.counted else []
+    known = [row for row in readings if row.configuration]
+    wrong = [f"{row.node}: API server has not loaded this file" for row in known if row.loaded and not row.in_use]
+    if len({row.digest for row in known}) > 1:
+        wrong.append("the encryption configuration differs between nodes; resume with: cpkit encryption rotate")
     elif known and known[0].configuration:
         first, *others = known[0].configuration.names
-        wrong += [f"old keys are still there: {', '.join(others)}"] if others else []
-        for resource, names in found.stored.items():
+        wrong += [f"old keys are still configured: {', '.join(others)}"] if others else []
+        for resource, names in status.stored.items():
             wrong += [f"{number} {resource} use {name}" for name, number in names.items() if name != first]
     return (Exit.REFUSED if wrong else Exit.UNKNOWN if unknown else Exit.OK), [*wrong, *unknown]

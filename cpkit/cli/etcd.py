@@ -1,6 +1,5 @@
 """cpkit etcd: members, maintenance and recovery."""
 
-import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,15 +18,15 @@ from cpkit.cli.options import (
     confirm_by_name,
     confirm_on_terminal,
     confirm_with,
-    echo,
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
     split_names,
 )
-from cpkit.errors import UsageError, require_known
+from cpkit.errors import Exit, UsageError, require_known
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -70,14 +69,14 @@ def compact(
     confirm_with(view, yes=yes)(f"This compacts etcd's history {what}.")
     with view, etcd_change(cluster, "etcd-compact", view) as change:
         with change.step("Compact"):
-            done = etcd_maintenance.compact_history(change.members, revision=revision, keep=keep or 0)
-        change.run.report(compaction=asdict(done))
+            result = etcd_maintenance.compact_history(change.members, revision=revision, keep=keep or 0)
+        change.run.report(compaction=asdict(result))
     text = (
-        f"The history begins at revision {done.revision}."
-        if done.revision
+        f"The history now starts at revision {result.revision}."
+        if result.revision
         else "The history was already compacted to that revision."
     )
-    print_result(output, text, **asdict(done))
+    print_result(output, text, **asdict(result))
 
 
 @etcd_app.command(
@@ -127,9 +126,9 @@ def defrag(
     with view, etcd_change(cluster, "etcd-defrag", view) as change:
         with change.step("Defragment"):
             done = etcd_maintenance.defragment_members(change.members, planned, options, view)
-        change.run.report(plan=asdict(planned), done=[asdict(each) for each in done])
-    freed = sum(each.before - each.after for each in done) / MIB
-    print_result(output, f"{freed:.1f} MiB freed.", plan=asdict(planned), done=[asdict(each) for each in done])
+        change.run.report(plan=asdict(planned), done=[asdict(member) for member in done])
+    freed = sum(member.before - member.after for member in done) / MIB
+    print_result(output, f"{freed:.1f} MiB freed.", plan=asdict(planned), done=[asdict(member) for member in done])
 
 
 @etcd_app.command(
@@ -153,10 +152,10 @@ def recover_space(
     cluster = load_cluster(inventory, ask_become_pass)
     with run_view(output) as view, etcd_change(cluster, "etcd-recover-space", view, dry_run=dry_run) as change:
         confirm = confirm_with(view, yes=yes)
-        found = recover_space(change.members, view, change.step, confirm=confirm, dry_run=dry_run)
-        change.run.report(**asdict(found), dry_run=dry_run)
-    text = "Nothing was changed." if dry_run else f"etcd accepts writes: tested at revision {found.written}."
-    print_result(output, text, **asdict(found))
+        result = recover_space(change.members, view, change.step, confirm=confirm, dry_run=dry_run)
+        change.run.report(**asdict(result), dry_run=dry_run)
+    text = "Nothing was changed." if dry_run else f"etcd accepts writes: tested at revision {result.written}."
+    print_result(output, text, **asdict(result))
 
 
 @etcd_app.command(
@@ -202,31 +201,28 @@ def recover(
         split_names(ignore),
     )
     with run_view(output) as view:
-        asking = confirm_by_name(view, cluster.name, confirm)
-        done = recover_quorum(cluster, options, view, confirm=asking)
-    if done is None:
+        ask = confirm_by_name(view, cluster.name, confirm)
+        result = recover_quorum(cluster, options, view, confirm=ask)
+    if result is None:
         print_result(output, "\nDry run: nothing was changed.", dry_run=True)
     else:
-        print_result(output, restore_summary(cluster, done, ""), **asdict(done))
+        print_result(output, restore_summary(cluster, result, ""), **asdict(result))
 
 
 def _keys(
     identity: "Path | None", passphrase_file: "Path | None", configured: "Sequence[str]"
 ) -> "tuple[DecryptWith, EncryptWith]":
-    """Return what decrypts the backup, and what encrypts it."""
+    """Return the keys to decrypt and to encrypt the backup."""
     from cpkit.backup import keys
 
-    if (identity is None) == (passphrase_file is None):
-        raise UsageError(
-            "the backup needs a key or a passphrase",
-            hint="Pass --identity FILE (cpkit backup key FILE makes one) or --passphrase-file FILE.",
-        )
-    if passphrase_file is not None:
-        secret = keys.read_passphrase(passphrase_file)
-        return secret, secret
-    assert identity is not None  # noqa: S101 - one of the two is there
-    held = keys.read_identities(identity)
-    return held, keys.recipients([*keys.publics(held), *configured])
+    if passphrase_file and not identity:
+        passphrase = keys.read_passphrase(passphrase_file)
+        return passphrase, passphrase
+    if identity and not passphrase_file:
+        identities = keys.read_identities(identity)
+        return identities, keys.recipients([*keys.publics(identities), *configured])
+    hint = "Pass either --identity FILE or --passphrase-file FILE. To generate a key: cpkit backup key FILE"
+    raise UsageError("the backup needs a key or a passphrase", hint=hint)
 
 
 CODES = "Exit codes: 0 healthy, 3 unhealthy, 4 unknown."
@@ -248,7 +244,7 @@ def members(
     snapshot = collect(load_cluster(inventory, ask_become_pass))
     findings = judge(snapshot, ("etcd.quorum", "etcd.members", "etcd.leader"))
     if output == "json":
-        echo(json.dumps(members_json(snapshot, findings), indent=2))
+        print_json(members_json(snapshot, findings))
     else:
         Terminal().print(members_page(snapshot, findings))
     raise typer.Exit(exit_code(findings))
@@ -268,7 +264,6 @@ def alarms(
     During a NOSPACE alarm, etcd rejects writes. To recover, run `cpkit etcd recover-space`.
     """
     from cpkit.change.members import members_over_ssh
-    from cpkit.errors import Exit
     from cpkit.health.quorum import membership
     from cpkit.operations import etcd_maintenance
     from cpkit.operations.etcd_maintenance import etcd_change
@@ -282,12 +277,12 @@ def alarms(
                 raised = etcd_maintenance.disarm_alarms(change.members)
             change.run.report(disarmed=[asdict(alarm) for alarm in raised])
     else:
-        reached = members_over_ssh(cluster)
-        snapshot = reached.look()
-        raised = etcd_maintenance.read_alarms(reached, snapshot)
-        complete = membership(snapshot).has_quorum  # without it, each member tells only of itself
+        members = members_over_ssh(cluster)
+        snapshot = members.look()
+        raised = etcd_maintenance.read_alarms(members, snapshot)
+        complete = membership(snapshot).has_quorum  # without quorum, each member reports only its own alarms
     listed = "\n".join(f"{alarm.kind} on {alarm.node}{' disarmed' if disarm else ''}" for alarm in raised)
-    nothing = "No alarm is raised." if complete else "No member that answers reports an alarm, but there is no quorum."
+    nothing = "No active alarms." if complete else "No reachable member reports an alarm, but etcd has no quorum."
     print_result(output, listed or nothing, alarms=[asdict(alarm) for alarm in raised], disarmed=disarm)
     if raised and not disarm:
         raise typer.Exit(Exit.REFUSED)
@@ -310,8 +305,8 @@ def move_leader(
     from cpkit.operations.etcd_maintenance import etcd_change
 
     cluster = load_cluster(inventory, ask_become_pass)
-    require_known([to], cluster.members, "a member of etcd")
-    confirm_on_terminal(f"This makes {to} the leader of etcd. A write that is on its way may fail.", yes=yes)
+    require_known([to], cluster.members, "an etcd member")
+    confirm_on_terminal(f"This makes {to} the etcd leader. In-flight writes may fail.", yes=yes)
     with run_view(output) as view, etcd_change(cluster, "etcd-move-leader", view) as change:
         with change.step(f"Move leadership to {to}"):
             moved = etcd_maintenance.move_leader(change.members, to)

@@ -1,6 +1,5 @@
 """cpkit health and gate."""
 
-import json
 import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -17,6 +16,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_json,
     split_names,
 )
 from cpkit.errors import UsageError
@@ -142,12 +142,12 @@ def gate(
     from cpkit.health.checks import exit_code
     from cpkit.operations.gate import Question, ask_gate, format_gate_answer
 
-    asked = Question(stage, node, wait, allow_degraded, split_names(ignore), pods=True)
-    findings = ask_gate(load_cluster(inventory, ask_become_pass), asked)
+    question = Question(stage, node, wait, allow_degraded, split_names(ignore), pods=True)
+    findings = ask_gate(load_cluster(inventory, ask_become_pass), question)
     code = exit_code(findings)
     if output == "json":
         document = {"schema": 1, "node": node, "stage": stage, "yes": code == 0, "findings": [*map(asdict, findings)]}
-        echo(json.dumps(document, indent=2))
+        print_json(document)
     else:
-        echo(format_gate_answer(asked, findings))
+        echo(format_gate_answer(question, findings))
     raise typer.Exit(code)

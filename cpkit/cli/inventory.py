@@ -1,6 +1,5 @@
 """cpkit init, adopt, inventory, and schema."""
 
-import json
 from shlex import quote
 from typing import Annotated
 
@@ -12,11 +11,12 @@ from cpkit.cli.options import (
     OutputOption,
     echo,
     examples,
-    name_left_out,
     new_app,
+    print_json,
     print_result,
     run_view,
     sudo_password,
+    warn_ignored_hosts,
 )
 from cpkit.errors import UsageError
 
@@ -39,16 +39,16 @@ def show_inventory(inventory: InventoryOption, *, output: OutputOption = "table"
     from cpkit.output.inventory import inventory_json, inventory_page
     from cpkit.output.terminal import Terminal
 
-    found = read_inventory(inventory)
-    name_left_out(found.cluster)
+    loaded = read_inventory(inventory)
+    warn_ignored_hosts(loaded.cluster)
     if output == "json":
-        echo(inventory_json(found))
+        echo(inventory_json(loaded))
     else:
-        Terminal().print(inventory_page(found))
+        Terminal().print(inventory_page(loaded))
 
 
 init_app = new_app()
-MACHINES = "NAME=ADDRESS[,…]"
+HOSTS = "NAME=ADDRESS[,…]"
 TargetArgument = Annotated[
     str, typer.Argument(metavar="NAME|DIR", help="Cluster name (creates ./inventories/NAME), or a directory.")
 ]
@@ -66,7 +66,7 @@ def init(
     target: TargetArgument,
     *,
     control_plane: Annotated[
-        list[str], typer.Option(metavar=MACHINES, help="Control-plane hosts: 1, 3, 5, or 7. Can be repeated.")
+        list[str], typer.Option(metavar=HOSTS, help="Control-plane hosts: 1, 3, 5, or 7. Can be repeated.")
     ],
     endpoint: Annotated[
         str,
@@ -74,9 +74,9 @@ def init(
     ],
     load_balancer: Annotated[
         list[str] | None,
-        typer.Option(metavar=MACHINES, help="Load balancer hosts. Omit if you use your own load balancer."),
+        typer.Option(metavar=HOSTS, help="Load balancer hosts. Omit if you use your own load balancer."),
     ] = None,
-    worker: Annotated[list[str] | None, typer.Option(metavar=MACHINES, help="Worker hosts. Can be repeated.")] = None,
+    worker: Annotated[list[str] | None, typer.Option(metavar=HOSTS, help="Worker hosts. Can be repeated.")] = None,
     user: UserOption = "",
     key: KeyOption = "",
     kubernetes_version: Annotated[
@@ -96,9 +96,9 @@ def init(
 
     request = InitRequest(
         target=target,
-        control_plane=_parse_machines("--control-plane", control_plane),
-        load_balancers=_parse_machines("--load-balancer", load_balancer or []),
-        workers=_parse_machines("--worker", worker or []),
+        control_plane=_parse_hosts("--control-plane", control_plane),
+        load_balancers=_parse_hosts("--load-balancer", load_balancer or []),
+        workers=_parse_hosts("--worker", worker or []),
         endpoint=endpoint,
         user=user,
         key=key,
@@ -106,27 +106,27 @@ def init(
     )
     names = [name for name, _ in (*request.control_plane, *request.load_balancers, *request.workers)]
     if twice := next((name for name in names if names.count(name) > 1), None):
-        raise UsageError(f"the name {twice} is given twice", hint="Each machine has a name of its own, and one role.")
+        raise UsageError(f"duplicate host name {twice}", hint="Each host needs a unique name and has one role.")
     directory = create_inventory(request)
     named = directory.name if directory.parent.name == "inventories" and "/" not in target else str(directory)
     text = f"""Wrote {directory}/hosts.yml and {directory}/group_vars/all.yml.
 
-Next, once the machines' host keys are in ~/.ssh/known_hosts:
+Next, once the SSH host keys are in ~/.ssh/known_hosts:
   cpkit preflight -i {quote(named)}
   cpkit bootstrap -i {quote(named)}"""
     print_result(output, text, inventory=directory)
 
 
-def _parse_machines(option: str, values: list[str]) -> tuple[tuple[str, str], ...]:
-    found: list[tuple[str, str]] = []
+def _parse_hosts(option: str, values: list[str]) -> tuple[tuple[str, str], ...]:
+    hosts: list[tuple[str, str]] = []
     for word in (word.strip() for value in values for word in value.split(",")):
         name, equals, address = word.partition("=")
         if not (name and equals and address):
             raise UsageError(
-                f"{option}: {word!r} is not NAME=ADDRESS", hint="For example cp1=192.0.2.11,cp2=192.0.2.12"
+                f"{option}: {word!r} is not NAME=ADDRESS", hint="For example: cp1=192.0.2.11,cp2=192.0.2.12"
             )
-        found.append((name, address))
-    return tuple(found)
+        hosts.append((name, address))
+    return tuple(hosts)
 
 
 adopt_app = new_app()
@@ -146,7 +146,7 @@ def adopt(
     host: Annotated[
         list[str],
         typer.Option(
-            metavar=MACHINES,
+            metavar=HOSTS,
             help="A control-plane node, named as in `kubectl get nodes`. List other nodes only if their SSH "
             "address differs from their node address.",
         ),
@@ -175,11 +175,11 @@ def adopt(
     from cpkit.operations.adopt.adopt import AdoptRequest, adopt
     from cpkit.output.adoption import adoption_json, adoption_text
 
-    hosts = _parse_machines("--host", host)
+    hosts = _parse_hosts("--host", host)
     request = AdoptRequest(target, hosts, user, key, ssh_args, sudo_password(ask_become_pass), dry_run)
     with run_view() as view:
-        found = adopt(request, view.status)
-    echo(adoption_json(found) if output == "json" else adoption_text(found))
+        adoption = adopt(request, view.status)
+    echo(adoption_json(adoption) if output == "json" else adoption_text(adoption))
 
 
 schema_app = new_app()
@@ -193,4 +193,4 @@ def schema(
     """Print the JSON Schema for group_vars/all.yml, with the description, type, and default of every variable."""
     from cpkit.inventory.schema import hosts_schema, variables_schema
 
-    echo(json.dumps(hosts_schema() if hosts else variables_schema(), indent=2))
+    print_json(hosts_schema() if hosts else variables_schema())

@@ -55,7 +55,7 @@ def kubeconfig(
     from cpkit.kube import PEOPLE, check_kubeconfig_path, default_kubeconfig_path, write_kubeconfig, write_login
 
     if not oidc and (issuer or scope):
-        raise UsageError("--issuer and --scope are for a kubeconfig of people", hint="Add --oidc.")
+        raise UsageError("--issuer and --scope require --oidc", hint="Add --oidc.")
     cluster = load_cluster(inventory, ask_become_pass)
     path = kubeconfig or default_kubeconfig_path(f"{cluster.name}-{PEOPLE}" if oidc else cluster.name)
     if oidc:
@@ -72,9 +72,9 @@ def kubeconfig(
 
 def _choose_issuer(issuers: "tuple[Issuer, ...]", url: str) -> "Issuer":
     if not issuers:
-        raise UsageError("the inventory has no OIDC issuer", hint="Set kube_apiserver_authentication: docs/login.md")
-    found = [each for each in issuers if url in {"", each.url}]
-    if len(found) != 1:
-        text = f"{url} is no issuer of the inventory" if url else "the inventory has several issuers"
-        raise UsageError(text, hint=f"Name one with --issuer: {', '.join(each.url for each in issuers)}")
-    return found[0]
+        raise UsageError("the inventory has no OIDC issuer", hint="Set kube_apiserver_authentication (docs/login.md).")
+    matches = [issuer for issuer in issuers if url in {"", issuer.url}]
+    if len(matches) != 1:
+        text = f"{url} is not an issuer in the inventory" if url else "the inventory has several issuers"
+        raise UsageError(text, hint=f"Choose one with --issuer: {', '.join(issuer.url for issuer in issuers)}")
+    return matches[0]

@@ -1,6 +1,5 @@
 """cpkit lab."""
 
-import json
 import os
 import shlex
 import sys
@@ -17,6 +16,7 @@ from cpkit.cli.options import (
     echo,
     examples,
     new_app,
+    print_json,
     print_result,
     run_view,
 )
@@ -25,7 +25,6 @@ from cpkit.errors import CpkitError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from cpkit.lab.containers import Lab
     from cpkit.lab.layout import Layout, Machine
     from cpkit.output.progress import JsonView, TextView
 
@@ -67,7 +66,8 @@ def up(
     from cpkit.lab.containers import inspect, up
     from cpkit.lab.layout import Sizes
     from cpkit.lab.traits import parse
-    from cpkit.output.lab import lab_json
+    from cpkit.output.lab import lab_json, lab_page
+    from cpkit.output.terminal import Terminal
 
     traits = None if like is None else parse(like)
     began = time.monotonic()
@@ -75,9 +75,9 @@ def up(
         changed = up(name, Sizes(nodes, balancers, workers, spare, kubernetes_version, traits), _progress(view))
     lab = inspect(name)
     if output == "json":
-        print_result(output, "", changed=[each.name for each in changed], **lab_json(lab))
+        print_result(output, "", changed=[machine.name for machine in changed], **lab_json(lab))
         return
-    _print_lab(lab)
+    Terminal().print(lab_page(lab), soft_wrap=True)
     echo(f"\nUp in {time.monotonic() - began:.1f} s." if changed else f"\nLab {name!r} was already up.")
     node = _node_name(lab.layout, lab.layout.machines[0])
     echo(f"Next:\n  cpkit bootstrap -i {name}\n  cpkit lab ssh {node}\n  cpkit lab down {name}")
@@ -97,7 +97,7 @@ def down(
     from cpkit.lab.image import remove_images
 
     if name and every:
-        raise UsageError("name a lab or pass --all, not both")
+        raise UsageError("specify either a lab name or --all, not both")
     names = all_names() if every else (name or "lab",)
     if every and names:
         confirm_on_terminal(f"This deletes every lab on this machine: {', '.join(names)}", yes=yes)
@@ -107,7 +107,7 @@ def down(
         raise UsageError(f"there is no lab {names[0]!r}", hint="List labs: cpkit lab list")
     images = remove_images() if image else 0
     lines = [f"Deleted lab {lab!r}." for lab in deleted] + ([f"Base images deleted: {images}."] if image else [])
-    print_result(output, "\n".join(lines) or "There is no lab.", deleted=deleted, images=images)
+    print_result(output, "\n".join(lines) or "No labs found.", deleted=deleted, images=images)
 
 
 @lab_app.command(epilog=examples("cpkit lab web", "cpkit lab web t1"))
@@ -117,7 +117,7 @@ def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
 
     with run_view(output) as view:
         address, pods = serve_web(name, view)
-    text = f"The Service web answers at {address}, from {' and '.join(pods)}."
+    text = f"The web Service at {address} responds from {' and '.join(pods)}."
     print_result(output, text, address=address, pods=[*pods])
 
 
@@ -130,7 +130,7 @@ def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     with run_view(output) as view:
         seconds = make_kubeadm_cluster(name, KubeadmOptions(), view)
     then = f"Next:\n  cpkit adopt {name}-adopted {shlex.join(adopt_options(name))}"
-    text = f"\nkubeadm made a cluster in {seconds:.0f} s.\n{then}"
+    text = f"\nCreated a kubeadm cluster in {seconds:.0f} s.\n{then}"
     print_result(output, text, seconds=round(seconds, 1), adopt_options=adopt_options(name))
 
 
@@ -154,15 +154,16 @@ def list_labs(output: OutputOption = "table") -> None:
     """List labs and the state of their hosts."""
     from cpkit.lab.containers import inspect
     from cpkit.lab.layout import lab_names
-    from cpkit.output.lab import lab_json
+    from cpkit.output.lab import lab_json, lab_page
+    from cpkit.output.terminal import Terminal
 
     labs = [inspect(name) for name in lab_names()]
     if output == "json":
-        echo(json.dumps([lab_json(lab) for lab in labs], indent=2))
+        print_json([lab_json(lab) for lab in labs])
     elif not labs:
-        echo("There is no lab. Create one: cpkit lab up")
+        echo("No labs found. Create one: cpkit lab up")
     for lab in labs if output == "table" else ():
-        _print_lab(lab)
+        Terminal().print(lab_page(lab), soft_wrap=True)
 
 
 @lab_app.command(
@@ -246,7 +247,7 @@ def partition(
     named = [layout.machine(other.removeprefix(f"{layout.name}/")) for other in others or ()]
     chosen = named or [other for other in layout.machines if other != machine]
     partition(layout, machine, chosen, one_way=one_way)
-    how = "no longer reaches" if one_way else "is cut off from"
+    how = "can no longer reach" if one_way else "is partitioned from"
     names = [other.name for other in chosen]
     text = f"{_node_name(layout, machine)} {how} {', '.join(names)}."
     print_result(output, text, lab=layout.name, node=machine.name, cut_from=names, one_way=one_way)
@@ -259,18 +260,18 @@ def heal(name: NameArgument = "lab", output: OutputOption = "table") -> None:
     from cpkit.lab.layout import known_layout
 
     healed = heal(known_layout(name))
-    print_result(output, f"Healed: {', '.join(healed)}." if healed else "Nothing was cut off.", healed=[*healed])
+    print_result(output, f"Healed: {', '.join(healed)}." if healed else "No partitions found.", healed=[*healed])
 
 
 def _progress(view: "TextView | JsonView") -> "Callable[[str], None]":
-    """Follow the work on one line of a terminal, or in lines elsewhere."""
+    """Report progress on one updating line in a terminal, and line by line otherwise."""
     return view.status if sys.stderr.isatty() else view.say
 
 
 def _on_nodes(
     nodes: list[str], output: OutputFormat, done: str, work: "Callable[[Layout, list[Machine]], None]"
 ) -> None:
-    """Group nodes by lab, and work on each group."""
+    """Group nodes by lab, and call `work` for each group."""
     from cpkit.lab.layout import find_node
 
     grouped: dict[Layout, list[Machine]] = {}
@@ -284,13 +285,3 @@ def _on_nodes(
 
 def _node_name(layout: "Layout", machine: "Machine") -> str:
     return machine.name if layout.name == "lab" else f"{layout.name}/{machine.name}"
-
-
-def _print_lab(lab: "Lab") -> None:
-    echo(f"{lab.layout.name}  {lab.layout.network}  endpoint {lab.layout.vip}:6443", bold=True)
-    for machine in lab.layout.machines:
-        role, state = machine.role.replace("_", " "), lab.states[machine.name]
-        echo(f"{machine.name:5} {role:14} {machine.address:14} ", nl=False)
-        echo(state, nl=False, fg="green" if state == "running" else "red")
-        killed = lab.killed.get(machine.name)
-        echo(f", out of memory: {killed} {'process' if killed == 1 else 'processes'} ended" if killed else "", fg="red")

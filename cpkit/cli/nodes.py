@@ -154,13 +154,13 @@ def replace(
 
 
 def _are_workers(inventory: str, names: tuple[str, ...]) -> bool:
-    """Whether nodes are workers; control-plane nodes and workers are not removed by one command."""
+    """Return whether the nodes are workers. Reject a mix of workers and control-plane nodes."""
     from cpkit.inventory.load import load_inventory
 
     workers = {node.name for node in load_inventory(inventory).workers} & set(names)
     if workers and workers != set(names):
-        hint = "Call it once for each."
-        raise UsageError(f"{min(workers)} is a worker, and {min(set(names) - workers)} is not", hint=hint)
+        hint = "Remove workers and control-plane nodes with separate commands."
+        raise UsageError(f"{min(workers)} is a worker, but {min(set(names) - workers)} is not", hint=hint)
     return bool(workers)
 
 
@@ -173,23 +173,19 @@ def _change_nodes(
     ask: bool,
     yes: bool,
 ) -> None:
+    from cpkit.output.nodes import node_change_summary
 
     cluster = load_cluster(inventory, ask, "change-nodes")
     with run_view(output) as view:
-        done = operation(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    lines = [done.plan, "\nDry run: nothing was changed."] if options.dry_run else [done.plan]
-    if done.done:
-        lines = [f"\n{done.cluster}: {done.tolerance}. {done.seconds:.1f} s", f"API availability: {done.availability}"]
-        lines += [done.warning] if done.warning else []
-        lines += [f"Run directory: {done.directory}"]
+        result = operation(cluster, options, view, confirm=confirm_with(view, yes=yes))
     print_result(
         output,
-        "\n".join(lines),
-        changed=done.done,
-        plan=done.plan,
-        summary=done.tolerance,
-        availability=done.availability,
-        warning=done.warning,
-        budgets=[asdict(budget) for budget in done.budgets],
-        directory=done.directory,
+        node_change_summary(result, dry_run=options.dry_run),
+        changed=result.done,
+        plan=result.plan,
+        summary=result.tolerance,
+        availability=result.availability,
+        warning=result.warning,
+        budgets=[asdict(budget) for budget in result.budgets],
+        directory=result.directory,
     )

@@ -67,7 +67,7 @@ def install(
     from cpkit.operations.operator import OperatorOptions, install_operator
 
     if manifests and not image:
-        raise UsageError("which image is to run?", hint="Build it from cpkit's Containerfile, and name it with --image")
+        raise UsageError("no operator image specified", hint="Build it from cpkit's Containerfile, and pass --image.")
     cluster = load_cluster(inventory, ask_become_pass, "operator")
     options = OperatorOptions(image, manifests)
     with run_view(output) as view:
@@ -76,9 +76,9 @@ def install(
 
 
 def print_installed(changed: tuple[str, ...], output: OutputFormat = "table") -> None:
-    """Say what an installation has changed, and what to look at."""
+    """Print what the installation changed, and how to check on the operator."""
     then = "Next: kubectl -n cpkit get controlplane,backupschedules,backups"
-    print_result(output, "\n".join(["", *(changed or ("Nothing was to be changed.",)), "", then]), changed=changed)
+    print_result(output, "\n".join(["", *(changed or ("No changes were needed.",)), "", then]), changed=changed)
 
 
 @operator_app.command(epilog=examples("cpkit operator uninstall -i prod"))

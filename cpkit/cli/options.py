@@ -1,4 +1,4 @@
-"""Options, confirmation and results that all commands share."""
+"""Options, prompts, and printing that all commands share."""
 
 import json
 import sys
@@ -66,20 +66,20 @@ DrainTimeoutOption = Annotated[
 
 
 class Command(TyperCommand):
-    """A command that takes one inventory, of which only the last would count."""
+    """A command that accepts only one inventory."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Refuse a second inventory, as ansible-playbook takes several."""
-        _, _, given = self.make_parser(ctx).parse_args(args=[*args])
-        if [option.name for option in given].count("inventory") > 1:
+        """Reject a repeated -i. ansible-playbook merges inventories, but here only the last one would be used."""
+        _, _, options = self.make_parser(ctx).parse_args(args=[*args])
+        if [option.name for option in options].count("inventory") > 1:
             raise UsageError(
-                "cpkit takes one inventory, and -i is given several times",
-                hint="Put variables that clusters share into files of each group_vars/all/, for example as links.",
+                "-i is given more than once, but cpkit takes only one inventory",
+                hint="To share variables between clusters, symlink a file into each inventory's group_vars/all/.",
             )
         return super().parse_args(ctx, args)
 
     def get_short_help_str(self, limit: int = 45) -> str:  # noqa: ARG002
-        """Its first sentence, whole."""
+        """Return the first sentence of the help, without truncating it."""
         return super().get_short_help_str(sys.maxsize)
 
 
@@ -89,12 +89,12 @@ class App(typer.Typer):
 
 
 def new_app(text: str | None = None) -> typer.Typer:
-    """Create a command, or with a text a group of commands."""
+    """Create a command, or a command group if there is a help text."""
     return App(
         help=text,
         no_args_is_help=text is not None,
         add_completion=False,
-        rich_markup_mode=None,  # a table would cut the names of options short
+        rich_markup_mode=None,  # Rich tables would truncate option names
         context_settings={"help_option_names": ["-h", "--help"]},
     )
 
@@ -104,23 +104,27 @@ def examples(*lines: str, note: str = "") -> str:
     return "\n".join([f"{note}\n\n\b\nExamples:", *(f"  {line}" for line in lines)]).lstrip("\n")
 
 
-def split_names(given: list[str] | None) -> frozenset[str]:
+def split_names(values: list[str] | None) -> frozenset[str]:
     """Read an option that may be repeated and takes comma-separated names."""
-    return frozenset(name.strip() for words in given or () for name in words.split(",") if name.strip())
+    return frozenset(name.strip() for words in values or () for name in words.split(",") if name.strip())
 
 
 def echo(text: str = "", *, err: bool = False, nl: bool = True, **style: Any) -> None:
-    """Print a text; what a node has put into it stays text."""
-    typer.secho(visible(text), err=err, nl=nl, **style)  # noqa: TID251 - this is the one place
+    """Print text, escaping any control characters that came from a node."""
+    typer.secho(visible(text), err=err, nl=nl, **style)  # noqa: TID251 - the only allowed use
 
 
-def name_left_out(cluster: "Cluster") -> None:
-    """Say which hosts of an inventory are not the cluster's; a mistyped group would cost it a machine in silence."""
+def print_json(document: object) -> None:
+    echo(json.dumps(document, indent=2, default=str))
+
+
+def warn_ignored_hosts(cluster: "Cluster") -> None:
+    """Warn about hosts outside the cluster's groups. Otherwise a mistyped group would silently drop a host."""
     if cluster.left_out:
         names = ", ".join(cluster.left_out)
         echo(
-            f"Not in the cluster, as they are in none of the groups control_plane, load_balancer and worker: {names}\n"
-            "  If that is right, put them in a group whose name begins with x_.",
+            f"Ignoring hosts that are not in the control_plane, load_balancer, or worker group: {names}\n"
+            "  If this is intended, put them in a group whose name starts with x_.",
             err=True,
         )
 
@@ -136,63 +140,63 @@ def load_cluster(inventory: str, ask: bool, operation: "Operation | None" = None
             f"{layout.name} runs the control plane of {cluster.name}, and {layout.why_unsupported}",
             hint=f"Instead: {layout.unsupported[operation]}",
         )
-    name_left_out(cluster)
+    warn_ignored_hosts(cluster)
     return cluster.with_sudo_password(sudo_password(ask))
 
 
 def sudo_password(ask: bool) -> str:
-    """Prompt for the sudo password if asked to."""
-    other_way = "Set ansible_become_password in the inventory, encrypted with ansible-vault."
-    return read_secret("sudo password", other_way) if ask else ""
+    """Prompt for the sudo password if -K was passed."""
+    alternative = "Set ansible_become_password in the inventory, encrypted with ansible-vault."
+    return read_secret("sudo password", alternative) if ask else ""
 
 
-def read_secret(what: str, other_way: str, *, twice: bool = False) -> str:
-    """Ask for a secret on the terminal; without one, it is the first line of standard input."""
+def read_secret(what: str, alternative: str, *, twice: bool = False) -> str:
+    """Prompt for a secret. Without a terminal, read the first line of standard input."""
     try:
         Path("/dev/tty").open().close()
     except OSError:
         if line := sys.stdin.readline().rstrip("\n"):
             return line
-        raise UsageError(f"no terminal to ask for the {what} on", hint=other_way) from None
+        raise UsageError(f"cannot prompt for the {what} without a terminal", hint=alternative) from None
     return str(typer.prompt(what, hide_input=True, confirmation_prompt=twice, err=True))
 
 
 def run_view(output: OutputFormat = "table") -> "TextView | JsonView":
-    """Show a run as text, or as JSON lines."""
+    """Return a view that shows a run as text or as JSON Lines."""
     from cpkit.output.progress import JsonView, TextView
 
     return JsonView() if output == "json" else TextView()
 
 
 def confirm_with(view: "TextView | JsonView", *, yes: bool) -> "Confirm":
-    """Show a plan, and refuse to continue unless the user agrees."""
-    return _confirmation(view, lambda: typer.confirm("Continue?", err=True), given=yes, flag="--yes")
+    """Return a function that shows a plan and refuses to continue unless the user confirms it."""
+    return _confirmation(view, lambda: typer.confirm("Continue?", err=True), confirmed=yes, flag="--yes")
 
 
 def confirm_on_terminal(plan: str, *, yes: bool) -> None:
-    """Ask before a small change, but never where a script calls it."""
+    """Ask for confirmation of a small change, but only in an interactive terminal."""
     if not yes and sys.stdin.isatty() and sys.stdout.isatty():
         confirm_with(run_view(), yes=False)(plan)
 
 
-def confirm_by_name(view: "TextView | JsonView", name: str, given: str) -> "Confirm":
-    """Show a plan that cannot be undone, and ask for the cluster's name."""
-    if given not in {"", name}:
-        raise UsageError(f"--confirm is {given!r}, but the cluster is {name!r}")
+def confirm_by_name(view: "TextView | JsonView", name: str, option: str) -> "Confirm":
+    """Return a function that shows an irreversible plan and asks for the cluster's name."""
+    if option not in {"", name}:
+        raise UsageError(f"--confirm is {option!r}, but the cluster is {name!r}")
     question = f"Type the cluster's name ({name}) to continue"
     return _confirmation(
-        view, lambda: typer.prompt(question, err=True) == name, given=bool(given), flag=f"--confirm {name}"
+        view, lambda: typer.prompt(question, err=True) == name, confirmed=bool(option), flag=f"--confirm {name}"
     )
 
 
-def _confirmation(view: "TextView | JsonView", ask: Callable[[], bool], *, given: bool, flag: str) -> "Confirm":
+def _confirmation(view: "TextView | JsonView", ask: Callable[[], bool], *, confirmed: bool, flag: str) -> "Confirm":
     def confirm(plan: str) -> None:
         view.pause()
         echo(f"\n{plan}\n", err=True)
-        if given:
+        if confirmed:
             return
         if not sys.stdin.isatty():
-            raise UsageError("no terminal to confirm on", hint=f"Pass {flag}.")
+            raise UsageError("cannot ask for confirmation without a terminal", hint=f"Pass {flag}.")
         try:
             agreed = ask()
         except typer.Abort:

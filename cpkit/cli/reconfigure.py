@@ -1,6 +1,5 @@
 """cpkit plan and reconfigure."""
 
-import json
 from typing import Annotated
 
 import typer
@@ -13,10 +12,10 @@ from cpkit.cli.options import (
     OutputOption,
     YesOption,
     confirm_with,
-    echo,
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
     split_names,
@@ -55,12 +54,12 @@ def plan(
 
     cluster = load_cluster(inventory, ask_become_pass, "plan")
     with run_view() as view:
-        found = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
+        drift = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
     if output == "json":
-        echo(json.dumps(drift_json(found), indent=2))
+        print_json(drift_json(drift))
     else:
-        Terminal().print(drift_page(found), soft_wrap=True)
-    raise typer.Exit(Exit.DIFFERENT if found.drifted else 0)
+        Terminal().print(drift_page(drift), soft_wrap=True)
+    raise typer.Exit(Exit.DIFFERENT if drift.drifted else 0)
 
 
 reconfigure_app = new_app()
@@ -106,10 +105,13 @@ def reconfigure(
     cluster = load_cluster(inventory, ask_become_pass, "reconfigure")
     options = ReconfigureOptions(split_names(only), dry_run, allow_degraded, remove_timers)
     with run_view(output) as view:
-        done = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))
-    fields = {"changed": len(done.plan.changes) if done.turns or done.seconds else 0, "availability": done.availability}
-    turns = [str(turn) for turn in done.turns]
-    text = reconfigure_summary(inventory, done, dry_run=dry_run)
-    print_result(output, text, **fields, turns=turns, dry_run=dry_run, directory=done.directory)
-    if done.plan.refusals:
+        result = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))
+    fields = {
+        "changed": len(result.plan.changes) if result.turns or result.seconds else 0,
+        "availability": result.availability,
+    }
+    turns = [str(turn) for turn in result.turns]
+    text = reconfigure_summary(inventory, result, dry_run=dry_run)
+    print_result(output, text, **fields, turns=turns, dry_run=dry_run, directory=result.directory)
+    if result.plan.refusals:
         raise typer.Exit(Exit.REFUSED)

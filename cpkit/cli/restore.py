@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from cpkit.runs.run import Listener
 
 
-restore_app = new_app("""Restore a cluster from a backup.""")
+restore_app = new_app("Restore a cluster from a backup.")
 
 
 @restore_app.callback()
@@ -109,12 +109,12 @@ def etcd(
     cluster = load_cluster(inventory, ask_become_pass, "restore")
     require_one_etcd(cluster)
     view = run_view(output)
-    asking = confirm_by_name(view, cluster.name, confirm)
-    gone = split_names(lost)
+    ask = confirm_by_name(view, cluster.name, confirm)
+    lost_nodes = split_names(lost)
     if abort:
         with view:
-            back = abort_restore(cluster, view, confirm=asking, lost=gone)
-        print_result(output, f"{cluster.name} has the data from before the restore.", **asdict(back))
+            aborted = abort_restore(cluster, view, confirm=ask, lost=lost_nodes)
+        print_result(output, f"{cluster.name} is back on its data from before the restore.", **asdict(aborted))
         return
     location = store_location_of(store, cluster.spec)
     with open_store(location) as opened:
@@ -123,19 +123,19 @@ def etcd(
     key = key_for(manifest, key, allow_unencrypted=allow_unencrypted)
     require_encrypted(manifest, key)
     options = RestoreOptions(
-        location, manifest, key, backup != LATEST, again, dry_run, gone, other_machines, split_names(ignore)
+        location, manifest, key, backup != LATEST, again, dry_run, lost_nodes, other_machines, split_names(ignore)
     )
     with view:
-        done = restore_etcd(cluster, options, view, confirm=asking)
+        result = restore_etcd(cluster, options, view, confirm=ask)
     if dry_run:
-        print_result(output, "\nDry run: everything was checked, nothing was changed.", **asdict(done))
+        print_result(output, "\nDry run: all checks ran, and nothing was changed.", **asdict(result))
         return
-    fresh = "" if no_backup else _new_backup(cluster, location, view)
-    print_result(output, restore_summary(cluster, done, fresh), **asdict(done), new_backup=fresh)
+    new_backup = "" if no_backup else _new_backup(cluster, location, view)
+    print_result(output, restore_summary(cluster, result, new_backup), **asdict(result), new_backup=new_backup)
 
 
 def _new_backup(cluster: "Cluster", location: str, listener: "Listener") -> str:
-    """Back up what was restored, if the inventory has a key to encrypt it to; returns its name."""
+    """Back up the restored cluster if the inventory has recipients, and return the backup's name."""
     from cpkit.backup import keys
     from cpkit.backup.take import BackupOptions, take_backup
 
@@ -146,5 +146,5 @@ def _new_backup(cluster: "Cluster", location: str, listener: "Listener") -> str:
         key = keys.recipients(cluster.spec.backup_recipients)
         return take_backup(cluster, BackupOptions(location, key), listener).manifest.name
     except CpkitError as error:
-        listener.say(f"the restore is done, but no new backup could be taken: {error}")
+        listener.say(f"the restore succeeded, but the new backup failed: {error}")
         return ""

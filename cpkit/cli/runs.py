@@ -1,6 +1,5 @@
 """cpkit runs and unlock."""
 
-import json
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +15,7 @@ from cpkit.cli.options import (
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
 )
@@ -50,7 +50,7 @@ def list_(
     cluster = _cluster_name(inventory)
     records, count = list_runs(cluster, limit), len(run_directories(cluster))
     if output == "json":
-        echo(json.dumps([run_summary_json(each) for each in records], indent=2))
+        print_json([run_summary_json(record) for record in records])
     else:
         echo(runs_text(records, count) if records else f"No runs of {cluster or 'any cluster'} found on this machine.")
 
@@ -65,7 +65,7 @@ def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: Outp
 
     record = find_run(run, _cluster_name(inventory))
     if output == "json":
-        echo(json.dumps(run_json(record), indent=2, default=str))
+        print_json(run_json(record))
     else:
         echo("\n".join(run_lines(record)))
 
@@ -95,12 +95,12 @@ def report(
     record = find_run(run, _cluster_name(inventory))
     path = file or record.directory / PAGE
     if path.is_dir():
-        raise UsageError(f"{path} is a directory", hint=f"Name a file: --file {path / PAGE}")
+        raise UsageError(f"{path} is a directory", hint=f"Specify a file: --file {path / PAGE}")
     print_result(output, f"Report: {write_report(record, path)}", report=path)
 
 
 def _cluster_name(inventory: str) -> str:
-    """Read the cluster's name from its inventory; one whose inventory is gone is found by its name."""
+    """Return the cluster's name. A name that has runs is accepted even if its inventory no longer exists."""
     from cpkit.inventory.load import load_inventory
     from cpkit.runs.history import run_directories
 
@@ -134,10 +134,10 @@ def unlock(
         print_result(output, f"{cluster.name} is not locked.", released=[])
         return
     lines = [
-        f"  {each.node}: {each.owner}, since {format_time(each.since)}" if each.owner else f"  {each.node}: unknown"
-        for each in held
+        f"  {lock.node}: {lock.owner}, since {format_time(lock.since)}" if lock.owner else f"  {lock.node}: unknown"
+        for lock in held
     ]
-    text = f"This releases the lock of {cluster.name}. Make sure that this run is dead:"
+    text = f"This releases the cluster lock on {cluster.name}. Make sure that its run is no longer active:"
     confirm_with(run_view(), yes=yes)("\n".join([text, *lines]))
     release_locks(cluster, held)
-    print_result(output, "The lock is released.", released=[each.node for each in held])
+    print_result(output, "Released the lock.", released=[lock.node for lock in held])

@@ -1,6 +1,5 @@
-"""cpkit upgrade plan, rolling, finalize and rollback."""
+"""cpkit upgrade plan, rolling, finalize, and rollback."""
 
-import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,10 +14,10 @@ from cpkit.cli.options import (
     OutputOption,
     YesOption,
     confirm_with,
-    echo,
     examples,
     load_cluster,
     new_app,
+    print_json,
     print_result,
     run_view,
     split_names,
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat, *, ask: bool, yes: bool) -> None:
-    """Carry out what the options say, and print how it ended."""
+    """Run the upgrade, finalization, or rollback that the options describe, and print the result."""
     from cpkit.cli.backup_options import encryption_wanted
     from cpkit.operations.upgrade.upgrade import upgrade
     from cpkit.output.upgrade import upgrade_summary
@@ -39,16 +38,16 @@ def run_upgrade(inventory: str, options: "UpgradeOptions", output: OutputFormat,
     if cluster.spec.backup_store and not options.no_backup and not options.dry_run:
         options = replace(options, encrypt_with=encryption_wanted(cluster.spec.backup_recipients))
     with run_view(output) as view:
-        done = upgrade(cluster, options, view, confirm=confirm_with(view, yes=yes))
+        result = upgrade(cluster, options, view, confirm=confirm_with(view, yes=yes))
     print_result(
         output,
-        "\n".join(upgrade_summary(inventory, cluster, options, done)),
-        target=done.plan.target.variables(),
-        turns=[str(turn) for turn in done.turns],
-        availability=done.availability,
-        backup=done.backup,
-        written=done.written,
-        directory=done.directory,
+        "\n".join(upgrade_summary(inventory, cluster, options, result)),
+        target=result.plan.target.variables(),
+        turns=[str(turn) for turn in result.turns],
+        availability=result.availability,
+        backup=result.backup,
+        written=result.written,
+        directory=result.directory,
     )
 
 
@@ -125,14 +124,14 @@ def plan(
 
     options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
     cluster = load_cluster(inventory, ask_become_pass, "upgrade")
-    _, found = read_and_plan(cluster, options)
-    found = found if to else with_newer_patch(cluster, found)
+    _, planned = read_and_plan(cluster, options)
+    planned = planned if to else with_newer_patch(cluster, planned)
     if output == "json":
-        echo(json.dumps(upgrade_json(found), indent=2))
+        print_json(upgrade_json(planned))
     else:
-        Terminal().print(upgrade_page(found))
-    if found.refusals:
-        unknown = all(refusal.unknown for refusal in found.refusals)
+        Terminal().print(upgrade_page(planned))
+    if planned.refusals:
+        unknown = all(refusal.unknown for refusal in planned.refusals)
         raise typer.Exit(Exit.UNKNOWN if unknown else Exit.REFUSED)
 
 

@@ -15,9 +15,10 @@ from cpkit.inventory.cluster import Cluster
 from cpkit.operations.backup import PrunePlan
 from cpkit.operations.restore.restore import RestoreResult
 from cpkit.output.terminal import Terminal
+from cpkit.text import format_time
 
 OPENED = """
-{name} is served until Ctrl-C. In another terminal:
+Serving {name} until you press Ctrl-C. In another terminal, run:
 
   export BACKUP={kubeconfig}
   kubectl --kubeconfig $BACKUP get all --all-namespaces
@@ -30,11 +31,11 @@ def backup_summary(result: BackupResult, store: str) -> str:
     lines = [
         "",
         f"{manifest.name}: {_format_keys(manifest)}, {format_size(manifest.size)}, {_format_encryption(manifest)}",
-        f"from {manifest.source.node} in {result.seconds:.1f} s, {result.rate / 1e6:.0f} MB/s, into {store}",
+        f"from {manifest.source.node} in {result.seconds:.1f} s, {result.rate / 1e6:.0f} MB/s, to {store}",
     ]
     if not manifest.source.quorum:
-        lines.append("The cluster has no quorum: this is the data of one member, and may lack the last writes.")
-    lines += [f"Without {text}" for text in manifest.without]
+        lines.append("etcd has no quorum. This backup has the data of one member, and may lack the latest writes.")
+    lines += [f"Omitted: {text}" for text in manifest.without]
     lines += [
         "",
         f"Next: cpkit backup verify {manifest.name} --store {quote(str(store))}{key}",
@@ -43,24 +44,24 @@ def backup_summary(result: BackupResult, store: str) -> str:
     return "\n".join(lines)
 
 
-def catalog_text(found: Catalog, store: Store, trust: Trust) -> str:
+def catalog_text(catalog: Catalog, store: Store, trust: Trust) -> str:
     encryption = {"recipients": "key", "passphrase": "passphrase", "none": "NO"}
     rows = [
         (
-            each.name,
-            format_age(each.created),
-            format_size(each.size),
-            encryption[each.encryption],
-            format_age(each.verified.at) if each.verified else "never",
-            format_age(each.proven.at) if each.proven else "never",
-            *(["yes" if trust.accepts(each) else "NO"] if trust.signers else []),
+            backup.name,
+            format_age(backup.created),
+            format_size(backup.size),
+            encryption[backup.encryption],
+            format_age(backup.verified.at) if backup.verified else "never",
+            format_age(backup.proven.at) if backup.proven else "never",
+            *(["yes" if trust.accepts(backup) else "NO"] if trust.signers else []),
         )
-        for each in found.backups
+        for backup in catalog.backups
     ]
     columns = ("NAME", "AGE", "SIZE", "ENCRYPTED", "VERIFIED", "DRILLED", *(["SIGNED"] if trust.signers else []))
-    lines = [table(columns, rows) if rows else f"{store} holds no backup."]
-    lines += [f"broken: {text}" for text in found.broken]
-    lines += [f"incomplete: {name}" for name in found.leftovers]
+    lines = [table(columns, rows) if rows else f"No backups found in {store}."]
+    lines += [f"broken: {text}" for text in catalog.broken]
+    lines += [f"incomplete: {name}" for name in catalog.leftovers]
     return "\n".join(lines)
 
 
@@ -69,7 +70,7 @@ def backup_text(manifest: Manifest, trust: Trust) -> str:
     rows = {
         "name": manifest.name,
         "cluster": f"{manifest.cluster} ({manifest.cluster_id})",
-        "created": f"{_format_time(manifest.created)}, {format_age(manifest.created)} ago",
+        "created": f"{format_time(manifest.created.timestamp())}, {format_age(manifest.created)} ago",
         "revision": manifest.revision,
         "keys": "not counted" if manifest.keys is None else manifest.keys,
         "versions": versions,
@@ -95,11 +96,11 @@ def verification_text(result: dict[str, Any], manifest: Manifest, trust: Trust) 
     if drill is None:
         origin = trust.describe(manifest)
         if manifest.encryption == "none" and not manifest.signer:
-            origin += " and not encrypted, so anybody may have written it"
+            origin += " and not encrypted, so anyone could have written it"
         return f"● {manifest.name} is intact: {_format_keys(manifest)}, {format_size(manifest.size)}, {origin}"
-    compared = "no hash to compare" if drill["hash"] is None else f"HashKV {drill['hash']:08x} as on the members"
+    compared = "no hash to compare" if drill["hash"] is None else f"HashKV {drill['hash']:08x} matches the members"
     return (
-        f"● {manifest.name} was restored in {drill['seconds']:.1f} s, from the store to a ready API server\n"
+        f"● {manifest.name} was restored in {drill['seconds']:.1f} s, from the backup location to a ready API server\n"
         f"  revision {drill['revision']}, {compared}\n"
         f"  {drill['keys']} keys of {drill['resources']} resources, {drill['secrets']} Secrets decrypted\n"
         f"  {trust.describe(manifest)}"
@@ -110,14 +111,14 @@ def prune_text(plan: PrunePlan, trust: Trust) -> str:
     rows = [
         (
             "keep" if reasons else "delete",
-            each.name,
-            format_age(each.created),
+            backup.name,
+            format_age(backup.created),
             ", ".join(reasons),
-            "" if trust.accepts(each) else "no valid signature",
+            "" if trust.accepts(backup) else "no valid signature",
         )
-        for each, reasons in plan.backups
+        for backup, reasons in plan.backups
     ]
-    lines = [table(("", "NAME", "AGE", "KEPT AS", ""), rows)] if rows else ["There is no backup."]
+    lines = [table(("", "NAME", "AGE", "KEPT AS", ""), rows)] if rows else ["No backups found."]
     lines += [f"delete  {name}, left over from an interrupted upload" for name in plan.leftovers]
     lines += [f"keep    {name}: the backup may be in progress" for name in plan.uploads]
     lines += [f"keep    broken: {text}" for text in plan.broken]
@@ -135,11 +136,7 @@ def _format_check(check: Verification | None) -> str:
     if check is None:
         return "never"
     took = f", restored in {check.drill.seconds:.1f} s" if check.drill else ""
-    return f"{_format_time(check.at)} by {check.by}{took}"
-
-
-def _format_time(at: datetime) -> str:
-    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{format_time(check.at.timestamp())} by {check.by}{took}"
 
 
 def format_size(count: int) -> str:
@@ -147,7 +144,7 @@ def format_size(count: int) -> str:
 
 
 def format_age(at: datetime) -> str:
-    """Format how long ago it was, in one unit."""
+    """Format the time since `at` in its largest unit."""
     seconds = int((datetime.now(UTC) - at).total_seconds())
     if seconds < 0:
         return "in the future"
@@ -156,7 +153,7 @@ def format_age(at: datetime) -> str:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Draw a table whose columns are never cut."""
+    """Format a table without truncating any column."""
     drawn = Table(*columns, box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for row in rows:
         drawn.add_row(*row)
@@ -166,12 +163,12 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
-def restore_summary(cluster: Cluster, done: RestoreResult, fresh: str) -> str:
+def restore_summary(cluster: Cluster, result: RestoreResult, new_backup: str) -> str:
     lines = [
-        f"\n{cluster.name} is restored from {done.backup} and healthy. {done.seconds:.1f} s",
-        f"  revision {done.revision} in the backup, {done.now} now; clients relist",
+        f"\n{cluster.name} is restored from {result.backup} and healthy. {result.seconds:.1f} s",
+        f"  revision {result.revision} in the backup, {result.now} now; clients will relist",
     ]
-    lines += [f"  API during the restore: {done.availability}"] if done.availability else []
-    lines += [f"  the old data is kept in {place}" for place in done.aside]
-    lines.append(f"  new backup: {fresh}" if fresh else "  Take a new backup: cpkit backup etcd")
-    return "\n".join([*lines, f"Run directory: {done.directory}"])
+    lines += [f"  API during the restore: {result.availability}"] if result.availability else []
+    lines += [f"  the old data is kept in {place}" for place in result.aside]
+    lines.append(f"  new backup: {new_backup}" if new_backup else "  Take a new backup: cpkit backup etcd")
+    return "\n".join([*lines, f"Run directory: {result.directory}"])

@@ -1,4 +1,4 @@
-"""Print certificates as a table or JSON."""
+"""Format certificates as a table or JSON."""
 
 import json
 from collections.abc import Iterable, Sequence
@@ -24,35 +24,35 @@ TITLES = {
 }
 
 
-USERS_WIDTH = 96  # columns that the table needs to show who uses what
+USERS_WIDTH = 96  # terminal width needed for the "used by" column
 
 
 def certs_page(snapshot: Snapshot, findings: Sequence[Finding], *, width: int, wide: bool = False) -> RenderableType:
-    """The list and the findings, for a terminal of `width` columns."""
-    found = credentials(snapshot)
-    head = Text.assemble((snapshot.plan.cluster, "bold"), f": {len(found)} certificates and keys")
-    if (first := first_to_expire(found)) is not None:
+    """Format the certificates and findings for a terminal that is `width` columns wide."""
+    items = credentials(snapshot)
+    head = Text.assemble((snapshot.plan.cluster, "bold"), f": {len(items)} certificates and keys")
+    if (first := first_to_expire(items)) is not None:
         head.append(f"; {first.name} on {first.node} expires first: {_expires(first)}")
-    table = _wide(found) if wide else _grouped(found, users=width >= USERS_WIDTH)
+    table = _wide(items) if wide else _grouped(items, users=width >= USERS_WIDTH)
     return Group(head, Text(), table, Text(), findings_table(findings, everything=False))
 
 
-def _grouped(found: Iterable[Credential], *, users: bool) -> Table:
+def _grouped(items: Iterable[Credential], *, users: bool) -> Table:
     table = compact_table("", "name", "nodes", "expires in", "in use", *(["used by"] if users else []))
     if users:
         table.columns[-1].no_wrap, table.columns[-1].ratio = False, 1
     groups: dict[tuple[str, ...], list[Credential]] = {}
-    for each in found:
-        mark = each.fingerprint if each.kind == "key" else ""
-        state = (each.level, _expires(each), each.signed_by, mark, each.key, each.served, each.accepted, each.error)
-        groups.setdefault((each.kind, each.name, *state), []).append(each)
+    for item in items:
+        mark = item.fingerprint if item.kind == "key" else ""
+        state = (item.level, _expires(item), item.signed_by, mark, item.key, item.served, item.accepted, item.error)
+        groups.setdefault((item.kind, item.name, *state), []).append(item)
     kind = ""
-    for (now, *_), group in groups.items():
-        if now != kind:
-            kind = now
+    for (group_kind, *_), group in groups.items():
+        if group_kind != kind:
+            kind = group_kind
             table.add_row("", Text(TITLES[kind], "dim"))
         first = group[0]
-        nodes = [each.node for each in group]
+        nodes = [item.node for item in group]
         table.add_row(
             Text(*MARKS[first.level]),
             first.name,
@@ -64,56 +64,56 @@ def _grouped(found: Iterable[Credential], *, users: bool) -> Table:
     return table
 
 
-def _wide(found: Iterable[Credential]) -> Table:
+def _wide(items: Iterable[Credential]) -> Table:
     table = compact_table(
         "", "node", "name", "expires in", "subject", "issuer", "names", "serial", "key", "in use", "used by"
     )
-    for each in found:
+    for item in items:
         table.add_row(
-            Text(*MARKS[each.level]),
-            each.node,
-            each.name,
-            _left(each),
-            each.subject or each.fingerprint,
-            each.issuer,
-            Text(" ".join(each.sans)),
-            each.serial,
-            each.key,
-            _use(each),
-            _used_by(each),
+            Text(*MARKS[item.level]),
+            item.node,
+            item.name,
+            _left(item),
+            item.subject or item.fingerprint,
+            item.issuer,
+            Text(" ".join(item.sans)),
+            item.serial,
+            item.key,
+            _use(item),
+            _used_by(item),
         )
     for column in table.columns[4:]:
         column.overflow, column.no_wrap = "fold", False
     return table
 
 
-def _expires(each: Credential) -> str:
-    if each.days_left is None:
+def _expires(item: Credential) -> str:
+    if item.days_left is None:
         return ""
-    return f"{format_days(each.days_left)} ago" if each.days_left < 0 else format_days(each.days_left)
+    return f"{format_days(item.days_left)} ago" if item.days_left < 0 else format_days(item.days_left)
 
 
-def _left(each: Credential) -> Text:
-    return Text(_expires(each), MARKS[each.level][1] if each.level in {"warn", "fail"} else "")
+def _left(item: Credential) -> Text:
+    return Text(_expires(item), MARKS[item.level][1] if item.level in {"warn", "fail"} else "")
 
 
-def _use(each: Credential) -> Text:
-    """Where it is served, and whether it is accepted."""
+def _use(item: Credential) -> Text:
+    """Show where a certificate is served, and whether it is accepted."""
     words = {"yes": "", "no": "not ", "unknown": "? "}
-    parts = [f"{words[each.served]}served {' '.join(each.ports)}"] if each.served else []
-    parts += [f"{words[each.accepted]}accepted"] if each.accepted and each.served != "unknown" else []
-    bad = "no" in {each.served, each.accepted}
+    parts = [f"{words[item.served]}served {' '.join(item.ports)}"] if item.served else []
+    parts += [f"{words[item.accepted]}accepted"] if item.accepted and item.served != "unknown" else []
+    bad = "no" in {item.served, item.accepted}
     return Text(", ".join(parts), MARKS["fail"][1] if bad else "")
 
 
-def _used_by(each: Credential) -> Text:
-    if each.error:
-        return Text(each.error, MARKS[each.level][1])
-    if each.key in {"mismatch", "unreadable"} or (each.key == "absent" and each.kind != "ca"):
-        return Text(f"its key: {each.key}", MARKS["fail"][1])
-    if each.foreign:
-        return Text(f"signed by {each.signed_by or 'an unknown CA'}", MARKS["fail"][1])
-    return Text(f"{each.used_by}; {each.fingerprint[:8]}" if each.kind == "key" else each.used_by, "dim")
+def _used_by(item: Credential) -> Text:
+    if item.error:
+        return Text(item.error, MARKS[item.level][1])
+    if item.key in {"mismatch", "unreadable"} or (item.key == "absent" and item.kind != "ca"):
+        return Text(f"private key: {item.key}", MARKS["fail"][1])
+    if item.foreign:
+        return Text(f"signed by {item.signed_by or 'an unknown CA'}", MARKS["fail"][1])
+    return Text(f"{item.used_by}; {item.fingerprint[:8]}" if item.kind == "key" else item.used_by, "dim")
 
 
 def certs_json(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
@@ -122,7 +122,7 @@ def certs_json(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
         "cluster": snapshot.plan.cluster,
         "verdict": VERDICTS[exit_code(findings)],
         "taken": datetime.fromtimestamp(snapshot.taken, UTC).isoformat(timespec="seconds"),
-        "credentials": [asdict(each) | {"level": each.level} for each in credentials(snapshot)],
+        "credentials": [asdict(item) | {"level": item.level} for item in credentials(snapshot)],
         "findings": [asdict(finding) for finding in findings],
     }
     return json.dumps(document, indent=2)

@@ -5,48 +5,50 @@ from typing import Any
 from cpkit.operations.rotate_encryption_key import EncryptionResult, EncryptionStatus
 
 
-def key_rotation_summary(cluster: str, done: EncryptionResult) -> str:
-    total = sum(sum(names.values()) for names in done.stored.values())
+def key_rotation_summary(cluster: str, result: EncryptionResult) -> str:
+    total = sum(sum(names.values()) for names in result.stored.values())
     lines = [
-        f"{cluster}: all {total} encrypted objects in etcd use {done.plan.new.name}.",
-        f"Rewrote {done.written} objects, {done.rate:.0f}/s; {done.seconds:.0f} s in all.",
-        f"Dropped from all nodes: {', '.join(key.name for key in done.plan.old) or 'nothing, it was done'}.",
-        *(f"API availability: {each}" for each in done.availability),
+        f"{cluster}: all {total} encrypted objects in etcd use {result.plan.new.name}.",
+        f"Rewrote {result.written} objects, {result.rate:.0f}/s; {result.seconds:.0f} s in total.",
+        f"Old keys removed from all nodes: {', '.join(key.name for key in result.plan.old) or 'none were left'}.",
+        *(f"API availability: {summary}" for summary in result.availability),
     ]
-    return "\n".join([*lines, *([f"Backup: {done.backup}"] if done.backup else [])])
+    return "\n".join([*lines, *([f"Backup: {result.backup}"] if result.backup else [])])
 
 
-def encryption_json(found: EncryptionStatus) -> dict[str, Any]:
+def encryption_json(status: EncryptionStatus) -> dict[str, Any]:
     nodes = []
-    for each in found.readings.values():
-        held = each.configuration
+    for reading in status.readings.values():
+        config = reading.configuration
         nodes.append(
             {
-                "node": each.node,
-                "error": each.error,
-                "providers": held.providers if held else [],
-                "resources": held.resources if held else [],
-                "keys": [{"name": key.name, "fingerprint": key.fingerprint} for key in held.keys] if held else [],
-                "file": each.digest if held else "",
-                "loaded": each.loaded,
-                "in_use": each.in_use,
+                "node": reading.node,
+                "error": reading.error,
+                "providers": config.providers if config else [],
+                "resources": config.resources if config else [],
+                "keys": [{"name": key.name, "fingerprint": key.fingerprint} for key in config.keys] if config else [],
+                "file": reading.digest if config else "",
+                "loaded": reading.loaded,
+                "in_use": reading.in_use,
             }
         )
-    return {"nodes": nodes, "stored": found.stored, "not_counted": found.counted}
+    return {"nodes": nodes, "stored": status.stored, "not_counted": status.counted}
 
 
-def encryption_text(found: EncryptionStatus, problems: list[str]) -> str:
+def encryption_text(status: EncryptionStatus, problems: list[str]) -> str:
     lines = []
-    for each in found.readings.values():
-        held = each.configuration
-        if not held:
-            lines.append(f"{each.node}  unknown: {each.error}")
+    for reading in status.readings.values():
+        config = reading.configuration
+        if not config:
+            lines.append(f"{reading.node}  unknown: {reading.error}")
             continue
-        keys = ", ".join(f"{key.name} ({key.fingerprint})" for key in held.keys)
-        use = "in use" if each.in_use else "not loaded yet" if each.loaded else "unknown whether it is in use"
-        lines.append(f"{each.node}  {', '.join(held.providers)}; {', '.join(held.resources)}; keys: {keys}; {use}")
+        keys = ", ".join(f"{key.name} ({key.fingerprint})" for key in config.keys)
+        use = "in use" if reading.in_use else "not loaded yet" if reading.loaded else "unknown whether it is in use"
+        lines.append(
+            f"{reading.node}  {', '.join(config.providers)}; {', '.join(config.resources)}; keys: {keys}; {use}"
+        )
     lines.append("")
-    for resource, names in found.stored.items():
-        counts = ", ".join(f"{number} under {name}" for name, number in sorted(names.items())) or "none"
+    for resource, names in status.stored.items():
+        counts = ", ".join(f"{number} use {name}" for name, number in sorted(names.items())) or "none"
         lines.append(f"{resource} in etcd: {counts}")
-    return "\n".join([*lines, *(f"! {each}" for each in problems)])
+    return "\n".join([*lines, *(f"! {problem}" for problem in problems)])

@@ -15,18 +15,18 @@ from cpkit.health.quorum import leader, membership
 from cpkit.output.tables import findings_table
 from cpkit.snapshot.model import Snapshot
 
-NOT_ASKED = MemberStatus(error="not in the inventory")
+NOT_QUERIED = MemberStatus(error="not in the inventory")
 
 
 def members_page(snapshot: Snapshot, findings: Sequence[Finding]) -> RenderableType:
-    """The member list: who votes, who leads, what each stores, and who is not in the inventory."""
+    """Format the member list for a terminal. Members that are not in the inventory are highlighted."""
     table = Table(box=box.SIMPLE_HEAD, header_style="dim", pad_edge=False, show_edge=False, padding=(0, 1, 0, 0))
     for column in ("node", "member", "role", "peer URLs", "etcd", "storage", "quota"):
         table.add_column(column, overflow="fold")
     for row in snapshot.etcd.members:
         node = snapshot.member_node(row)
-        status = snapshot.etcd.statuses.get(node, NOT_ASKED)
-        # etcd refuses writes once the file has the quota's size, however little of it is in use.
+        status = snapshot.etcd.statuses.get(node, NOT_QUERIED)
+        # etcd rejects writes once the database file reaches the quota, even if little of it is in use.
         used = status.db_size / (status.quota or snapshot.plan.quota)
         table.add_row(
             Text(node or row.name or "not started", "bold" if node else "bold red"),
@@ -41,11 +41,10 @@ def members_page(snapshot: Snapshot, findings: Sequence[Finding]) -> RenderableT
 
 
 def members_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, Any]:
-    """The member list, for programs."""
     rows = []
     for row in snapshot.etcd.members:
         node = snapshot.member_node(row)
-        status = asdict(snapshot.etcd.statuses.get(node, NOT_ASKED))
+        status = asdict(snapshot.etcd.statuses.get(node, NOT_QUERIED))
         rows.append(asdict(row) | {"node": node, "role": _role(snapshot, row, node), "status": status})
     return {
         "schema": 1,

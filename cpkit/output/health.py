@@ -1,4 +1,4 @@
-"""Print the health of a cluster as tables, text, JSON or Prometheus metrics."""
+"""Format cluster health as tables or JSON."""
 
 import json
 from collections.abc import Iterable, Sequence
@@ -24,25 +24,25 @@ from cpkit.snapshot.model import KubeNode, NodeFacts, Snapshot
 
 
 def worst_level(findings: Iterable[Finding]) -> Level:
-    """The level of the whole: a failure beats an unknown, which beats a warning; nothing known is unknown."""
+    """Return the worst level: fail, then unknown, then warn. Without findings, it is unknown."""
     levels = {finding.level for finding in findings}
     return next((level for level in URGENCY if level in levels), "unknown")
 
 
 def findings_about(findings: Iterable[Finding], node: str, checks: tuple[str, ...]) -> list[Finding]:
-    """The findings on a node by the checks that begin so."""
+    """Select a node's findings whose check IDs start with one of the prefixes."""
     return [finding for finding in findings if finding.node == node and finding.check.startswith(checks)]
 
 
 def marked_cell(findings: Sequence[Finding], text: str) -> Text:
-    """A cell: the mark of the worst finding behind it, and a word."""
+    """Format a table cell with the symbol of its worst finding."""
     level = worst_level(findings)
     mark, style = MARKS[level]
     return Text.assemble((mark, style), " ", (text, "" if level == "ok" else style))
 
 
 MIB = 1 << 20
-STATES = {"activating": "starting", "deactivating": "stopping", "inactive": "stopped"}  # systemd's words, shorter
+STATES = {"activating": "starting", "deactivating": "stopping", "inactive": "stopped"}  # systemd states
 
 
 def control_plane_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
@@ -67,7 +67,7 @@ def control_plane_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Tabl
 
 
 def nodes_table(snapshot: Snapshot, findings: Sequence[Finding]) -> Table:
-    """What runs Pods: every node of the control plane, and the workers."""
+    """List the nodes that run Pods: the control plane and the workers."""
     table = compact_table("node", "status", "runtime", "dns", "certs", "kubelet")
     known = snapshot.kube_nodes or {}
     for name in dict.fromkeys((*snapshot.kubelets, *known)):
@@ -113,14 +113,14 @@ def etcd_table(snapshot: Snapshot) -> Table:
     for name, status in statuses.items():
         host = snapshot.machine_of(name).host
         p99 = quantile(host.fsync, 0.99) if host else None
-        told = not status.error
+        known = not status.error
         table.add_row(
             Text(name, "bold"),
-            Text(str(status.terms[-1]) if told and status.terms else "?"),
-            Text(str(status.applied) if told else "?"),
-            Text(str(max(0, top - status.applied)) if told else "?"),
-            Text(f"{status.db_size / MIB:.1f} MiB" if told else "?"),
-            Text(f"{status.db_in_use / status.db_size:.0%}" if told and status.db_size else "?"),
+            Text(str(status.terms[-1]) if known and status.terms else "?"),
+            Text(str(status.applied) if known else "?"),
+            Text(str(max(0, top - status.applied)) if known else "?"),
+            Text(f"{status.db_size / MIB:.1f} MiB" if known else "?"),
+            Text(f"{status.db_in_use / status.db_size:.0%}" if known and status.db_size else "?"),
             Text(f"{p99 * 1000:.1f} ms" if p99 is not None else "?"),
             Text(f"{status.hash:08x}" if status.hash is not None else "?"),
             Text(status.version or "?"),
@@ -151,17 +151,17 @@ def _api(node: NodeFacts) -> str:
 
 def _controller(findings: Sequence[Finding], node: NodeFacts, name: str, elected: dict[str, str]) -> Text:
     both = findings_about(findings, node.name, ("controllers.",))
-    mine = [finding for finding in both if finding.about in {"", name}]
+    own = [finding for finding in both if finding.about in {"", name}]
     unit = node.host.units.get(name) if node.host else None
     if unit is None:
-        return marked_cell(mine, "unknown")
+        return marked_cell(own, "unknown")
     if not unit.running:
-        return marked_cell(mine, STATES.get(unit.state, unit.state))
-    return marked_cell(mine, "leader" if elected.get(name) == node.name else "standby")
+        return marked_cell(own, STATES.get(unit.state, unit.state))
+    return marked_cell(own, "leader" if elected.get(name) == node.name else "standby")
 
 
 def _certificates(snapshot: Snapshot, node: NodeFacts) -> str:
-    left = min((days_left(each, snapshot.taken) for each in node.certificates if not each.error), default=None)
+    left = min((days_left(cert, snapshot.taken) for cert in node.certificates if not cert.error), default=None)
     return f"{int(left)} days" if left is not None else "none" if node.host else "unknown"
 
 
@@ -171,12 +171,13 @@ def _host(findings: Sequence[Finding], node: NodeFacts) -> Text:
     if node.host is None:
         return marked_cell(findings, "unknown")
     if level != "ok":
-        return marked_cell(findings, next(each.check for each in findings if each.level == level).removeprefix("node."))
+        check = next(finding.check for finding in findings if finding.level == level)
+        return marked_cell(findings, check.removeprefix("node."))
     return marked_cell(findings, f"{node.host.disk.free / node.host.disk.size:.0%} free" if node.host.disk else "up")
 
 
 def health_page(snapshot: Snapshot, findings: Sequence[Finding], *, everything: bool = False) -> RenderableType:
-    """Draw the whole page; `everything` lists what is well, too."""
+    """Format the whole health report. With `everything`, also list the checks that passed."""
     tables = [control_plane_table(snapshot, findings)]
     tables += [balancers_table(snapshot, findings)] if snapshot.load_balancers else []
     tables += [nodes_table(snapshot, findings)] if snapshot.kubelets or snapshot.kube_nodes else []
@@ -198,8 +199,8 @@ def _headline(snapshot: Snapshot, findings: Sequence[Finding]) -> Panel:
     answer = "was not checked" if probe is None else f"responded in {probe.seconds * 1000:.0f} ms"
     if probe and not probe.ok:
         answer = f"is unavailable: {probe.error or f'HTTP {probe.status}'}"
-    well = probe is not None and probe.ok
-    text.append(f"\nhttps://{plan.endpoint} {answer}", "dim" if well else "bold red")
+    available = probe is not None and probe.ok
+    text.append(f"\nhttps://{plan.endpoint} {answer}", "dim" if available else "bold red")
     at = datetime.fromtimestamp(snapshot.taken).astimezone().strftime("%H:%M:%S")
     return Panel(
         text,
@@ -216,7 +217,7 @@ SCHEMA = 1
 
 
 def health_json(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
-    """The verdict, every finding and the snapshot it was judged by."""
+    """Format the verdict, all findings, and the snapshot that they are based on."""
     members = membership(snapshot)
     document = {
         "schema": SCHEMA,

@@ -1,4 +1,4 @@
-"""Print what cpkit makes of an inventory, as tables or JSON."""
+"""Format a resolved inventory as tables or JSON."""
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -55,59 +55,61 @@ def inventory_json(inventory: Inventory) -> str:
 def inventory_page(inventory: Inventory) -> RenderableType:
     cluster = inventory.cluster
     head = Text.assemble((cluster.name, "bold"), f"  {cluster.endpoint}  {Place(cluster.inventory)}")
-    ways = {node.name: _ssh(node, inventory) for node in cluster.nodes}
-    tables = (_machines_table(inventory, ways), _ways(ways), _variables(inventory), _defaults(inventory))
-    return Group(head, *(each for table in tables for each in (Text(), table)))
+    routes = {node.name: _ssh(node, inventory) for node in cluster.nodes}
+    tables = (_hosts_table(inventory, routes), _ssh_table(routes), _variables(inventory), _defaults(inventory))
+    return Group(head, *(part for table in tables for part in (Text(), table)))
 
 
-def _machines_table(inventory: Inventory, ways: Mapping[str, dict[str, Any]]) -> Table:
-    table = compact_table("machine", "role", "address", "ssh")
+def _hosts_table(inventory: Inventory, routes: Mapping[str, dict[str, Any]]) -> Table:
+    table = compact_table("host", "role", "address", "ssh")
     for _, node in inventory.machines:
-        way = ways[node.name]
-        target = f"{way['user']}@{host_port(way['host'], way['port'])}"
+        ssh = routes[node.name]
+        target = f"{ssh['user']}@{host_port(ssh['host'], ssh['port'])}"
         table.add_row(Text(node.name, "bold"), node.role.replace("_", " "), node.address, Text(target, overflow="fold"))
     return table
 
 
-def _ways(ways: Mapping[str, dict[str, Any]]) -> Table:
-    """How SSH gets to the machines, which is the same for most."""
-    table = _folding_table("ssh", "value", "machines")
+def _ssh_table(routes: Mapping[str, dict[str, Any]]) -> Table:
+    """Show the SSH settings, grouping hosts that share a value."""
+    table = _folding_table("ssh", "value", "hosts")
     rows: dict[str, Callable[[dict[str, Any]], str]] = {
-        "through": lambda way: " ".join(way["jump_hosts"]) or "no jump host",
-        "key": lambda way: _paths(way["key_files"]) or "those of the SSH agent",
-        "known hosts": lambda way: _paths(way["known_hosts"]) or _paths(way["known_hosts"][:1]),
-        "sudo": lambda way: "yes" if way["sudo"] else "no",
+        "jump hosts": lambda ssh: " ".join(ssh["jump_hosts"]) or "none",
+        "key": lambda ssh: _paths(ssh["key_files"]) or "from the SSH agent",
+        "known hosts": lambda ssh: _paths(ssh["known_hosts"]) or _paths(ssh["known_hosts"][:1]),
+        "sudo": lambda ssh: "yes" if ssh["sudo"] else "no",
     }
     for title, text in rows.items():
         groups: dict[str, list[str]] = {}
-        for machine, way in ways.items():
-            groups.setdefault(text(way), []).append(machine)
+        for machine, ssh in routes.items():
+            groups.setdefault(text(ssh), []).append(machine)
         for value, machines in groups.items():
-            table.add_row(title, value, _names(machines, len(ways)))
+            table.add_row(title, value, _names(machines, len(routes)))
     return table
 
 
 def _paths(paths: Iterable[str]) -> str:
-    """Those that exist; the only one in any case, as it is the user's own."""
+    """List the paths that exist. A single path is always listed, because the user configured it."""
     paths = [*dict.fromkeys(paths)]
-    found = [path for path in paths if len(paths) == 1 or Path(path).exists()]
-    return " ".join(path.replace(f"{Path.home()}/", "~/", 1) for path in found)
+    existing = [path for path in paths if len(paths) == 1 or Path(path).exists()]
+    return " ".join(path.replace(f"{Path.home()}/", "~/", 1) for path in existing)
 
 
 def _variables(inventory: Inventory) -> Table:
     table = _folding_table("variable", "value", "from")
-    folder, machines = inventory.cluster.inventory.parent, inventory.machines
-    found: dict[tuple[str, str, Place], list[str]] = {}
+    directory, machines = inventory.cluster.inventory.parent, inventory.machines
+    groups: dict[tuple[str, str, Place], list[str]] = {}
     for host, _ in machines:
         for name, value in host.connection.items():
             text = _line(shown(name, value, inventory.secrets))
-            found.setdefault((name, text, host.where(name)), []).append(host.name)
-    for (name, text, place), names in sorted(found.items(), key=lambda item: item[0][0]):
+            groups.setdefault((name, text, host.where(name)), []).append(host.name)
+    for (name, text, place), names in sorted(groups.items(), key=lambda item: item[0][0]):
         where = f"  {_names(names, len(machines))}" if len(names) < len(machines) else ""
-        table.add_row(name, Text.assemble(text, (where, "dim")), _relative(place, folder))
+        table.add_row(name, Text.assemble(text, (where, "dim")), _relative(place, directory))
     for name, value in inventory.cluster.spec.model_dump(mode="json").items():
         if name in inventory.places:
-            table.add_row(name, _line(shown(name, value, inventory.secrets)), _relative(inventory.places[name], folder))
+            table.add_row(
+                name, _line(shown(name, value, inventory.secrets)), _relative(inventory.places[name], directory)
+            )
     return table
 
 
@@ -120,25 +122,25 @@ def _defaults(inventory: Inventory) -> Table:
 
 
 def _folding_table(*columns: str) -> Table:
-    """A table with room for long values in its second column."""
+    """Create a table that wraps long values in its second column."""
     table = compact_table(*columns)
     table.columns[1].no_wrap, table.columns[1].overflow = False, "fold"
     return table
 
 
 def _line(value: Any) -> str:
-    """A value as YAML on one line; of a text with several lines, the first."""
+    """Format a value as one line of YAML. Multiline text is cut after its first line."""
     first, more, _ = value.partition("\n") if isinstance(value, str) else (value, "", "")
     return f"{scalar(first)}{' …' if more else ''}"
 
 
 def _names(names: Iterable[str], of: int) -> str:
     names = [*names]
-    return "all" if len(names) == of else " ".join(names) if len(names) <= 3 else f"{len(names)} machines"
+    return "all" if len(names) == of else " ".join(names) if len(names) <= 3 else f"{len(names)} hosts"
 
 
-def _relative(place: Place, folder: Path) -> str:
-    return str(place).removeprefix(f"{Place(folder)}/")
+def _relative(place: Place, directory: Path) -> str:
+    return str(place).removeprefix(f"{Place(directory)}/")
 
 
 def _origin(place: Place | None) -> dict[str, Any]:
@@ -148,9 +150,9 @@ def _origin(place: Place | None) -> dict[str, Any]:
 
 
 def _ssh(node: Node, inventory: Inventory) -> dict[str, Any]:
-    """The way that SSH takes, with what its configuration adds to the inventory."""
+    """Return a node's effective SSH settings, from the inventory and the user's SSH configuration."""
     *jumps, last = route(node.ssh)
-    way = {
+    settings = {
         "host": last.host,
         "port": last.port,
         "user": last.user,
@@ -159,4 +161,4 @@ def _ssh(node: Node, inventory: Inventory) -> dict[str, Any]:
         "known_hosts": [str(path) for path in last.known_hosts],
         "sudo": node.ssh.become,
     }
-    return dict(shown("ssh", way, inventory.secrets))
+    return dict(shown("ssh", settings, inventory.secrets))

@@ -2,8 +2,21 @@
 
 from typing import Any
 
+from rich.text import Text
+
 from cpkit.lab.containers import Lab
 from cpkit.lab.layout import inventory_dir
+
+
+def lab_page(lab: Lab) -> Text:
+    page = Text.assemble((f"{lab.layout.name}  {lab.layout.network}  endpoint {lab.layout.vip}:6443", "bold"))
+    for machine in lab.layout.machines:
+        role, state = machine.role.replace("_", " "), lab.states[machine.name]
+        page.append(f"\n{machine.name:5} {role:14} {machine.address:14} ")
+        page.append(state, "green" if state == "running" else "red")
+        if killed := lab.killed.get(machine.name):
+            page.append(f", out of memory: {killed} {'process' if killed == 1 else 'processes'} killed", "red")
+    return page
 
 
 def lab_json(lab: Lab) -> dict[str, Any]:
@@ -16,12 +29,12 @@ def lab_json(lab: Lab) -> dict[str, Any]:
         "inventory": str(inventory_dir(lab.layout.name)),
         "nodes": [
             {
-                "name": each.name,
-                "role": each.role,
-                "address": each.address,
-                "state": lab.states[each.name],
-                "out_of_memory": lab.killed.get(each.name, 0),
+                "name": machine.name,
+                "role": machine.role,
+                "address": machine.address,
+                "state": lab.states[machine.name],
+                "out_of_memory": lab.killed.get(machine.name, 0),
             }
-            for each in lab.layout.machines
+            for machine in lab.layout.machines
         ],
     }

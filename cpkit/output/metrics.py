@@ -42,23 +42,23 @@ HELP = {
 
 
 def health_metrics(snapshot: Snapshot, findings: Sequence[Finding]) -> str:
-    """Metrics for a node exporter's text directory; what is unknown is absent, not zero."""
+    """Format metrics for the node exporter's textfile collector. Unknown values are omitted, not zero."""
     parts = (_nodes, _etcd, _lb)
     samples = (*_cluster(snapshot, findings), *(sample for part in parts for sample in part(snapshot)))
     return format_metrics(snapshot.plan.cluster, samples, HELP)
 
 
 def format_metrics(cluster: str, samples: Iterable[Sample], texts: Mapping[str, str]) -> str:
-    """Samples as Prometheus reads them, with the help texts of their names.
+    """Format samples in the Prometheus text format, with the help text of each metric.
 
-    Whole numbers have no fraction, which scripts rely on and prometheus_client always writes.
+    Integers have no decimal point, because scripts rely on that. prometheus_client always writes one.
     """
-    found: dict[str, list[str]] = {}
+    series: dict[str, list[str]] = {}
     for name, labels, value in samples:
         inside = ",".join(f'{key}="{_escape(text)}"' for key, text in {"cluster": cluster, **labels}.items())
-        found.setdefault(name, []).append(f"{name}{{{inside}}} {value:.17g}")
+        series.setdefault(name, []).append(f"{name}{{{inside}}} {value:.17g}")
     lines = []
-    for name, rows in found.items():
+    for name, rows in series.items():
         kind = "counter" if name.endswith("_total") else "gauge"
         lines += [f"# HELP {name} {texts[name]}", f"# TYPE {name} {kind}", *rows]
     return "\n".join(lines) + "\n"
@@ -128,5 +128,5 @@ def _lb(snapshot: Snapshot) -> Iterator[Sample]:
         if not node.host:
             continue
         yield "cpkit_vip_held", {"node": name}, name in vip_holders(snapshot)
-        for server, seen in node.host.servers.items():
-            yield "cpkit_balancer_server_up", {"node": name, "server": server}, seen.status.startswith("UP")
+        for server, backend in node.host.servers.items():
+            yield "cpkit_balancer_server_up", {"node": name, "server": server}, backend.status.startswith("UP")

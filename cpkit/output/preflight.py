@@ -13,13 +13,12 @@ from cpkit.health.preflight import CHECKS
 from cpkit.health.preflight_report import PreflightReport
 from cpkit.text import plural
 
-# The least urgent first: what stands last is read first.
+# Least urgent first, because the last lines of the output are the most visible.
 LEVEL_STYLES = {"ok": "green", "ignored": "dim", "warn": "yellow", "unknown": "bold magenta", "fail": "bold red"}
 RESULTS = {Exit.OK: "ok", Exit.REFUSED: "failed", Exit.UNKNOWN: "unknown"}
 
 
 def preflight_json(report: PreflightReport) -> dict[str, Any]:
-    """The report for programs."""
     return {
         "cluster": report.cluster,
         "result": RESULTS[report.exit_code],
@@ -31,20 +30,21 @@ def preflight_json(report: PreflightReport) -> dict[str, Any]:
 
 
 def preflight_page(report: PreflightReport) -> RenderableType:
-    """The report for people: a line for each check that passed, then the problems."""
+    """Format the report for a terminal: one line per passed check, then the problems."""
     table = Table.grid(padding=(0, 2))
     table.add_column(width=7, justify="right")
     table.add_column(no_wrap=True)
+    passed = [finding for finding in report.findings if finding.level == "ok"]
     for name in CHECKS:
-        texts = dict.fromkeys(each.text for each in report.findings if each.check == name and each.level == "ok")
+        texts = dict.fromkeys(finding.text for finding in passed if finding.check == name)
         if texts:
             table.add_row(Text("ok", "green"), name, Text(", ".join(texts), "dim", no_wrap=True, overflow="ellipsis"))
     alike: dict[tuple[str, str, str, str], list[str]] = defaultdict(list)
-    for each in report.findings:
-        if each.level != "ok":
-            level: str = "ignored" if each.check in report.ignored else each.level
-            alike[level, each.check, each.text, each.hint].append(each.node)
-    for (level, check, text, hint), nodes in sorted(alike.items(), key=lambda each: [*LEVEL_STYLES].index(each[0][0])):
+    for finding in report.findings:
+        if finding.level != "ok":
+            level: str = "ignored" if finding.check in report.ignored else finding.level
+            alike[level, finding.check, finding.text, finding.hint].append(finding.node)
+    for (level, check, text, hint), nodes in sorted(alike.items(), key=lambda item: [*LEVEL_STYLES].index(item[0][0])):
         where = ", ".join(filter(None, nodes))
         problem = Text("" if where in text else f"{where}: ", "bold").append(text, "not bold")
         if hint:
@@ -62,7 +62,7 @@ def _not_checked(report: PreflightReport) -> list[str]:
 def _preflight_summary(report: PreflightReport) -> Text:
     warnings = plural("warning", len(report.warned))
     counts = ((report.failed, "failed"), (report.unknown, "unknown"), (report.warned, warnings))
-    found = ", ".join(f"{len(findings)} {word}" for findings, word in counts if findings)
+    totals = ", ".join(f"{len(findings)} {word}" for findings, word in counts if findings)
     if report.exit_code is Exit.OK:
-        return Text(f"{found}. Ready to bootstrap." if found else "Ready to bootstrap.", "bold green")
-    return Text(f"{found}. {report.advice}", "bold red")
+        return Text(f"{totals}. Ready to bootstrap." if totals else "Ready to bootstrap.", "bold green")
+    return Text(f"{totals}. {report.advice}", "bold red")

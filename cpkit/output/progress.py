@@ -1,4 +1,4 @@
-"""Show a run's steps while it runs."""
+"""Show a run's progress."""
 
 import json
 import sys
@@ -20,14 +20,14 @@ MARKS = {"done": ("✓", "green"), "failed": ("✗", "bold red"), "interrupted":
 
 
 class TextView:
-    """Show steps as lines, and on a terminal what is happening now."""
+    """Prints one line per step and, in a terminal, a live status line."""
 
     def __init__(self) -> None:
         self._console = Terminal(stderr=True)
         self._live: Status | None = None
         self._step = ""
-        self._task: tuple[str, float] | None = None  # the task of a play that is running, and when it started
-        self._hosts: dict[str, list[str]] = defaultdict(list)  # its state -> hosts
+        self._task: tuple[str, float] | None = None  # the running Ansible task, and when it started
+        self._hosts: dict[str, list[str]] = defaultdict(list)  # task result -> hosts
 
     def __enter__(self) -> Self:
         return self
@@ -81,7 +81,7 @@ class TextView:
                 self._show_diff(str(event["host"]), diff)
 
     def _finish_task(self) -> None:
-        """Keep a line about a task that changed something or failed."""
+        """Print a line for the current task if it changed something or failed."""
         states = [state for state in ("changed", "failed", "unreachable") if self._hosts[state]]
         if self._task and states:
             name, began = self._task
@@ -101,7 +101,7 @@ class TextView:
 
 
 class JsonView:
-    """Write each event as a JSON line on standard output."""
+    """Writes each event as a JSON line to standard output."""
 
     def __enter__(self) -> Self:
         return self

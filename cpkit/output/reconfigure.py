@@ -10,53 +10,53 @@ from rich.text import Text
 from cpkit.operations.reconfigure.describe import format_diffs, format_drift
 from cpkit.operations.reconfigure.plan import DriftPlan
 from cpkit.operations.reconfigure.reconfigure import ReconfigureResult
-from cpkit.output.results import format_availability, format_files
+from cpkit.output.results import format_availability, format_dry_run, format_files
 from cpkit.output.tables import line_style
-from cpkit.text import plural
+from cpkit.text import counted
 
 
-def drift_page(found: DriftPlan) -> RenderableType:
-    """The plan, its differences coloured."""
-    head, *rest = format_drift(found)
-    style = "bold red" if found.refusals else "bold yellow" if found.drifted else "bold green"
+def drift_page(plan: DriftPlan) -> RenderableType:
+    """Format the drift for a terminal, with colored diffs."""
+    head, *rest = format_drift(plan)
+    style = "bold red" if plan.refusals else "bold yellow" if plan.drifted else "bold green"
     return Group(Text(head, style), *(Text(line, line_style(line)) for line in rest))
 
 
-def drift_json(found: DriftPlan) -> dict[str, Any]:
-    """The same for programs; differences are lines as a person reads them."""
+def drift_json(plan: DriftPlan) -> dict[str, Any]:
+    """Format the drift as JSON. Diffs are lists of the lines that `drift_page` shows."""
     changes = [
         {
-            "node": each.node,
-            "component": each.component,
-            "action": each.action,
-            "paths": list(each.paths),
-            "why": each.why,
-            "diff": list(format_diffs(each)),
+            "node": change.node,
+            "component": change.component,
+            "action": change.action,
+            "paths": list(change.paths),
+            "why": change.why,
+            "diff": list(format_diffs(change)),
         }
-        for each in found.changes
+        for change in plan.changes
     ]
     return {
-        "cluster": found.cluster,
-        "drift": found.drifted,
+        "cluster": plan.cluster,
+        "drift": plan.drifted,
         "changes": changes,
-        "rounds": [asdict(each) for each in found.rounds],
-        "left": list(found.left),
-        "refusals": [asdict(each) for each in found.refusals],
+        "rounds": [asdict(round_) for round_ in plan.rounds],
+        "left": list(plan.left),
+        "refusals": [asdict(refusal) for refusal in plan.refusals],
     }
 
 
-def reconfigure_summary(inventory: str, done: ReconfigureResult, *, dry_run: bool) -> str:
+def reconfigure_summary(inventory: str, result: ReconfigureResult, *, dry_run: bool) -> str:
 
-    lines = format_drift(done.plan)
-    if not done.plan.rounds:
+    lines = format_drift(result.plan)
+    if not result.plan.rounds:
         return "\n".join(lines)
     if dry_run:
-        return "\n".join([*lines, "", f"Dry run: nothing was changed.\nEquivalent Ansible command: {done.command}"])
-    changes, nodes = len(done.plan.changes), len({change.node for change in done.plan.changes})
-    count = f"{changes} {plural('change', changes)} on {nodes} {plural('node', nodes)}, {done.seconds:.1f} s"
-    lines = ["", f"{done.plan.cluster}: {count}; every node matches the inventory."]
-    if done.plan.left:
+        return format_dry_run("\n".join(lines), result.command)
+    changes, nodes = len(result.plan.changes), len({change.node for change in result.plan.changes})
+    count = f"{counted(changes, 'change')} on {counted(nodes, 'node')}, {result.seconds:.1f} s"
+    lines = ["", f"{result.plan.cluster}: {count}; every node matches the inventory."]
+    if result.plan.left:
         again = f"cpkit reconfigure -i {quote(inventory)}"
-        lines[-1] = f"{done.plan.cluster}: {count}. Left for another run: {', '.join(done.plan.left)}: {again}"
-    lines += format_availability(done.availability, done.terms)
-    return "\n".join([*lines, *(format_files(done.directory) if done.directory else [])])
+        lines[-1] = f"{result.plan.cluster}: {count}. Left for another run: {', '.join(result.plan.left)}: {again}"
+    lines += format_availability(result.availability, result.terms)
+    return "\n".join([*lines, *(format_files(result.directory) if result.directory else [])])

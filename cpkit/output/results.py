@@ -3,17 +3,20 @@
 from pathlib import Path
 
 from cpkit.runs.report import PAGE
-from cpkit.text import plural
+from cpkit.text import counted
+
+DRY_RUN = "\n\nDry run: nothing was changed."
+
+
+def format_dry_run(plan: str, command: str) -> str:
+    return f"{plan}{DRY_RUN}\nEquivalent Ansible command: {command}"
 
 
 def format_availability(availability: str, elections: int) -> list[str]:
-    """Say how the API was available during a run, and how often etcd elected a leader."""
-    return [f"API availability: {availability}", f"{elections} etcd leader {plural('election', elections)}"]
+    """Report API availability and the number of etcd leader elections during a run."""
+    return [f"API availability: {availability}", counted(elections, "etcd leader election")]
 
 
 def format_files(directory: Path) -> list[str]:
-    """Say where a run that changed nodes one by one has left its journal and its page."""
+    """List the run directory and the HTML report."""
     return [f"Run directory: {directory}", f"Report: {directory / PAGE}"]
-
-
-DRY_RUN = "\n\nDry run: nothing was changed."

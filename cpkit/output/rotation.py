@@ -9,88 +9,92 @@ from cpkit.inventory.cluster import Cluster
 from cpkit.operations.external_ca import README, ExternalCaResult, file_name
 from cpkit.operations.rotate_ca import RotateCaResult, format_manual_steps
 from cpkit.operations.rotate_certs import RotateCertsResult, format_rotation_plan
-from cpkit.output.results import DRY_RUN, format_files
+from cpkit.output.results import DRY_RUN, format_dry_run, format_files
 from cpkit.pki.ca_rotation import WORDS, option_names
+from cpkit.text import counted
 
 
-def _count(number: int) -> str:
-    return f"{number} {'certificate' if number == 1 else 'certificates'}"
+def renewal_summary(inventory: str, cluster: str, options: RotateCertsOptions, result: RotateCertsResult) -> str:
 
-
-def renewal_summary(inventory: str, cluster: str, options: RotateCertsOptions, done: RotateCertsResult) -> str:
-
-    written = [f"Kubeconfig: {done.kubeconfig}"] if done.kubeconfig else []
-    if not done.plan.order:
+    written = [f"Kubeconfig: {result.kubeconfig}"] if result.kubeconfig else []
+    if not result.plan.order:
         return "\n".join(
             [f"{cluster}: no certificates need renewal. List them: cpkit certs -i {quote(inventory)}", *written]
         )
     if options.dry_run:
-        return f"{format_rotation_plan(cluster, done.plan)}{DRY_RUN}\nEquivalent Ansible command: {done.command}"
-    width = max((len(due.name) for due, _ in done.renewed), default=0)
-    rows = [f"  {due.node}  {due.name:{width}}  {due.serial[:12] or '-':12} → {new[:12]}" for due, new in done.renewed]
-    how = "controllers were restarted" if done.plan.restarts else "without a restart"
-    count = f"{_count(len(rows))} on {len(done.plan.order)} nodes"
-    lines = [*rows, "", f"{cluster}: renewed {count} in {done.seconds:.1f} s, {how}."]
-    lines += [f"API availability: {done.availability}"] if done.availability else []
-    lines += written or [
-        f"Your own kubeconfig was not changed; write a new one: cpkit kubeconfig -i {quote(inventory)}"
+        return format_dry_run(format_rotation_plan(cluster, result.plan), result.command)
+    width = max((len(due.name) for due, _ in result.renewed), default=0)
+    rows = [
+        f"  {due.node}  {due.name:{width}}  {due.serial[:12] or '-':12} → {new[:12]}" for due, new in result.renewed
     ]
-    return "\n".join([*lines, *format_files(done.directory)])
+    how = "controllers were restarted" if result.plan.restarts else "without a restart"
+    count = f"{counted(len(rows), 'certificate')} on {counted(len(result.plan.order), 'node')}"
+    lines = [*rows, "", f"{cluster}: renewed {count} in {result.seconds:.1f} s, {how}."]
+    lines += [f"API availability: {result.availability}"] if result.availability else []
+    lines += written or [f"Your kubeconfig was not changed; write a new one: cpkit kubeconfig -i {quote(inventory)}"]
+    return "\n".join([*lines, *format_files(result.directory)])
 
 
-def ca_rotation_summary(inventory: str, cluster: Cluster, done: RotateCaResult) -> str:
+def ca_rotation_summary(inventory: str, cluster: Cluster, result: RotateCaResult) -> str:
 
-    what = ", ".join(WORDS[name] for name in done.plan.names)
-    if not done.availability:
+    what = ", ".join(WORDS[name] for name in result.plan.names)
+    if not result.availability:
         lines = [f"{cluster.name}: an earlier run has already replaced {what}."]
-    elif done.paused:
-        # The first whole minute in which it may continue.
-        after = f", not before {datetime.fromtimestamp(done.until + 60, UTC):%Y-%m-%d %H:%M} UTC" if done.until else ""
-        clients = [f"  {each.user} from {each.address}, {each.seconds:.0f} s ago" for each in done.old_clients]
+    elif result.paused:
+        # Round up to the first full minute in which the rotation can continue.
+        after = (
+            f", not before {datetime.fromtimestamp(result.until + 60, UTC):%Y-%m-%d %H:%M} UTC" if result.until else ""
+        )
+        clients = [
+            f"  {client.user} from {client.address}, {client.seconds:.0f} s ago" for client in result.old_clients
+        ]
         lines = [
-            f"{cluster.name}: {what}: the new ones sign, old and new are trusted ({done.seconds:.0f} s).",
-            *(["Clients that do not use a certificate of the new CA yet:", *clients] if clients else []),
-            "Paused before the old ones are distrusted. By then, update:",
-            *format_manual_steps(cluster, done.plan.names),
+            f"{cluster.name}: {what}: the new keys sign, and both old and new are trusted ({result.seconds:.0f} s).",
+            *(["Clients that do not use a certificate from the new CA yet:", *clients] if clients else []),
+            "Paused before distrusting the old CAs and keys. Before you continue, update:",
+            *format_manual_steps(cluster, result.plan.names),
             f"The runbook “Replace a CA” has the commands. Then continue{after}:",
-            f"  cpkit rotate-certs -i {quote(inventory)} {option_names(done.plan.names)}",
+            f"  cpkit rotate-certs -i {quote(inventory)} {option_names(result.plan.names)}",
         ]
     else:
         lines = [
-            f"{cluster.name}: {what}: replaced in {done.seconds:.0f} s; {done.proven} handshakes verified it.",
-            f"Earlier backups have the old ones; take a new one: cpkit backup etcd -i {quote(inventory)}",
+            f"{cluster.name}: {what}: replaced in {result.seconds:.0f} s, verified by {result.proven} TLS handshakes.",
+            f"Earlier backups contain the old keys; take a new backup: cpkit backup etcd -i {quote(inventory)}",
         ]
-    lines += [f"API availability: {done.availability}"] if done.availability else []
-    if done.kubeconfig:
-        lines += [f"Kubeconfig: {done.kubeconfig}"]
-    elif "cluster" in done.plan.names:
-        when = "will stop working" if done.paused else "no longer works"
-        lines += [f"Your own kubeconfig {when}; write a new one: cpkit kubeconfig -i {quote(inventory)}"]
-    return "\n".join([*lines, *format_files(done.directory)])
+    lines += [f"API availability: {result.availability}"] if result.availability else []
+    if result.kubeconfig:
+        lines += [f"Kubeconfig: {result.kubeconfig}"]
+    elif "cluster" in result.plan.names:
+        when = "will stop working" if result.paused else "no longer works"
+        lines += [f"Your kubeconfig {when}; write a new one: cpkit kubeconfig -i {quote(inventory)}"]
+    return "\n".join([*lines, *format_files(result.directory)])
 
 
-def external_ca_summary(inventory: str, cluster: str, folder: Path, done: ExternalCaResult, *, dry_run: bool) -> str:
+def external_ca_summary(
+    inventory: str, cluster: str, directory: Path, result: ExternalCaResult, *, dry_run: bool
+) -> str:
 
-    if done.requested:
-        first, count = done.requested[0], _count(len(done.requested))
+    if result.requested:
+        first, count = result.requested[0], counted(len(result.requested), "certificate")
         if dry_run:
-            return f"{cluster}: this would request {count}, in {folder}.{DRY_RUN}"
+            return f"{cluster}: would write requests for {count} to {directory}.{DRY_RUN}"
         return "\n".join(
             [
-                f"{cluster}: requested {count} in {folder}; {README} there lists CA, subject and names of each.",
-                f"Save each certificate beside its request: {file_name(first, 'crt')} for {file_name(first, 'csr')}.",
+                f"{cluster}: wrote requests for {count} to {directory}. {README} lists their CAs, subjects, and SANs.",
+                f"Save each certificate next to its request: {file_name(first, 'crt')} for {file_name(first, 'csr')}.",
                 "Then install them:",
-                f"  cpkit rotate-certs -i {quote(inventory)} --csr-dir {quote(str(folder))}",
-                f"Run directory: {done.directory}",
+                f"  cpkit rotate-certs -i {quote(inventory)} --csr-dir {quote(str(directory))}",
+                f"Run directory: {result.directory}",
             ]
         )
-    if not done.installed:
+    if not result.installed:
         return f"{cluster}: nothing to request or install. List certificates: cpkit certs -i {quote(inventory)}"
     if dry_run:
-        return f"{cluster}: all {len(done.installed)} certificates in {folder} can be installed.{DRY_RUN}"
-    width = max(len(leaf) for (_, leaf), _ in done.installed)
-    lines = [f"  {node}  {leaf:{width}}  → {serial[:12]}" for (node, leaf), serial in done.installed]
-    lines += ["", f"{cluster}: installed {_count(len(lines))} in {done.seconds:.1f} s, without a restart."]
-    lines += [f"API availability: {done.availability}"]
-    lines += [f"Kubeconfig: {done.kubeconfig}"] if done.kubeconfig else []
-    return "\n".join([*lines, *format_files(done.directory)])
+        return f"{cluster}: all {len(result.installed)} certificates in {directory} can be installed.{DRY_RUN}"
+    width = max(len(leaf) for (_, leaf), _ in result.installed)
+    lines = [f"  {node}  {leaf:{width}}  → {serial[:12]}" for (node, leaf), serial in result.installed]
+    count = counted(len(lines), "certificate")
+    lines += ["", f"{cluster}: installed {count} in {result.seconds:.1f} s, without a restart."]
+    lines += [f"API availability: {result.availability}"]
+    lines += [f"Kubeconfig: {result.kubeconfig}"] if result.kubeconfig else []
+    return "\n".join([*lines, *format_files(result.directory)])

@@ -13,7 +13,7 @@ MARKS = {"done": "✓", "failed": "✗", "interrupted": "■", "killed": "✗", 
 
 
 def run_summary_json(record: RunRecord) -> dict[str, Any]:
-    seen = record.availability
+    api = record.availability
     return {
         "cluster": record.cluster,
         "run": record.name,
@@ -25,9 +25,9 @@ def run_summary_json(record: RunRecord) -> dict[str, Any]:
         "outcome": record.outcome,
         "reason": record.reason,
         "changed": record.changed,
-        "requests": seen.get("requests"),
-        "failed": seen.get("failed"),
-        "longest_gap": seen.get("longest_gap"),
+        "requests": api.get("requests"),
+        "failed": api.get("failed"),
+        "longest_gap": api.get("longest_gap"),
         "directory": str(record.directory),
     }
 
@@ -45,7 +45,7 @@ def run_json(record: RunRecord) -> dict[str, Any]:
             }
             for step in record.steps
         ],
-        "leaders": [asdict(each) | {"at": _iso(each.at)} for each in record.leaders],
+        "leaders": [asdict(change) | {"at": _iso(change.at)} for change in record.leaders],
         "command": record.command,
         "report": record.report or None,
     }
@@ -72,28 +72,28 @@ def run_lines(record: RunRecord) -> Iterator[str]:
     for step in record.steps:
         yield f"  {MARKS[step.outcome]} {format_duration(step.seconds):>9}  {step.name}"
     if record.changed:
-        yield f"\nTasks that changed something: {', '.join(f'{host} {n}' for host, n in record.changed.items())}"
+        yield f"\nChanged tasks: {', '.join(f'{host} {n}' for host, n in record.changed.items())}"
     if record.leaders:
-        yield f"etcd's leader: {' → '.join(each.node for each in record.leaders)}"
-    seen = record.availability
-    if seen:
-        yield f"\nAPI availability: {_failed(seen)} requests failed, longest gap {seen['longest_gap']:.2f} s"
-        kept = seen["kept"]
+        yield f"etcd leader: {' → '.join(change.node for change in record.leaders)}"
+    api = record.availability
+    if api:
+        yield f"\nAPI availability: {_failed(api)} requests failed, longest gap {api['longest_gap']:.2f} s"
+        kept = api["kept"]
         yield f"  on a persistent connection: {_failed(kept)} failed, longest gap {kept['longest_gap']:.2f} s"
-    if followed := seen.get("followed"):
+    if followed := api.get("followed"):
         yield f"  a watch was closed {followed['cut']} times, longest gap {followed['longest_gap']:.2f} s"
-    for node, each in seen.get("nodes", {}).items():
-        restart = f", {each['away']} more during its restart" if each["away"] else ""
-        yield f"  {node}: " + (f"{_failed(each)} failed{restart}" if each["reached"] else "unreachable from here")
-    for each in record.report.get("findings") or ():
-        yield f"  {each['level']:7} {each['node'] or 'cluster'}  {each['check']}: {each['text']}"
+    for node, probe in api.get("nodes", {}).items():
+        restart = f", {probe['away']} more during its restart" if probe["away"] else ""
+        yield f"  {node}: " + (f"{_failed(probe)} failed{restart}" if probe["reached"] else "unreachable from here")
+    for finding in record.report.get("findings") or ():
+        yield f"  {finding['level']:7} {finding['node'] or 'cluster'}  {finding['check']}: {finding['text']}"
     if record.command:
         yield f"\nEquivalent Ansible command: {record.command}"
     yield f"Run directory: {record.directory}"
 
 
-def _failed(seen: Any) -> str:
-    return f"{seen['failed']} of {seen['requests']}" if seen else "-"
+def _failed(counts: Any) -> str:
+    return f"{counts['failed']} of {counts['requests']}" if counts else "-"
 
 
 def _iso(at: float) -> str:

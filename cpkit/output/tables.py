@@ -27,7 +27,7 @@ def compact_table(*columns: str) -> Table:
 
 
 def findings_table(findings: Sequence[Finding], *, everything: bool) -> RenderableType:
-    """Findings by urgency with their advice, and their number; those that are well only on demand."""
+    """List findings by urgency, with hints and totals. Passed checks are listed only with `everything`."""
     shown = [finding for finding in findings if everything or finding.level != "ok"]
     total = _totals(findings)
     table = Table(box=None, show_header=False, pad_edge=False, padding=(0, 1, 0, 0))
@@ -40,7 +40,7 @@ def findings_table(findings: Sequence[Finding], *, everything: bool) -> Renderab
         first = group[0]
         mark, style = MARKS[first.level]
         text = Text(first.text)
-        # The same advice for several findings is given once, under the last.
+        # Consecutive findings with the same hint show it once, after the last of them.
         if first.hint and not (following and following[0].hint == first.hint):
             text.append(f"\n→ {first.hint}", "dim")
         nodes = list(dict.fromkeys(finding.node or "cluster" for finding in group))

@@ -74,7 +74,7 @@ def refuse_other_cluster(connection: Connection, cluster: str) -> None:
     other = (_read_json(connection, CLUSTER_FILE) or {}).get("name", cluster)
     if other != cluster:
         raise Refused(
-            f"host belongs to cluster {other}, but the inventory is for {cluster}",
+            f"it belongs to the cluster {other}, and the inventory describes {cluster}",
             hint="Correct its address or cluster_name, or use a different host.",
             node=connection.node.name,
         )
