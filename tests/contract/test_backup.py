@@ -100,7 +100,7 @@ def test_a_snapshot_that_somebody_else_has_encrypted_to_the_same_key_is_refused(
         name = next(iter(manifest.objects))
         (tmp_path / "store" / name).write_bytes(forged)
         write_manifest(store, replace(manifest, snapshot=Object(len(forged), hashlib.sha256(forged).hexdigest())))
-        with pytest.raises(DamagedBackup, match="not the snapshot that was taken"):
+        with pytest.raises(DamagedBackup, match="does not belong to this backup"):
             verify_backup(store, find_backup(store, manifest.name), KINDS["recipients"][1])
 
 
@@ -151,7 +151,7 @@ def test_a_passphrase_from_a_faster_machine_is_accepted_up_to_the_limit_of_age(
         return decryption_keys(replace(manifest, identity=armored), Passphrase("correct horse"))
 
     assert [str(each) for each in keys(20, 20)] == [str(IDENTITY)]
-    with pytest.raises(DamagedBackup, match=r"2\^23 rounds"):
+    with pytest.raises(DamagedBackup, match=r"2\^23 scrypt rounds"):
         keys(10, 23)
 
 
@@ -189,7 +189,7 @@ def test_a_damaged_snapshot_is_refused_even_if_its_manifest_matches(client: Memb
 
     with open_store(str(tmp_path)) as store:
         manifest = take_backup(client, store, None, tamper=flip)
-        with pytest.raises(DamagedBackup, match="not the one that etcd wrote"):
+        with pytest.raises(DamagedBackup, match="does not match the SHA-256"):
             verify_backup(store, manifest, None)
 
 
@@ -214,7 +214,7 @@ def test_a_manifest_names_nothing_that_an_inventory_may_not(
         for name, value in change.items():
             written[name] = written[name] | value if name == "source" else value
         path.write_text(json.dumps(written))
-        with pytest.raises(DamagedBackup, match="cannot be read"):
+        with pytest.raises(DamagedBackup, match="is invalid"):
             find_backup(store, manifest.name)
 
 
@@ -225,7 +225,7 @@ def test_what_is_too_large_or_no_plain_file_is_refused_at_once(client: MemberCli
         with pytest.raises(DamagedBackup, match="has more than"):
             verify_backup(store, manifest, None)
         many = replace(manifest, files=replace(manifest.files, size=65 << 20))
-        with pytest.raises(DamagedBackup, match="more keys and settings than the 64 MiB"):
+        with pytest.raises(DamagedBackup, match="exceeds the limit of 64 MiB"):
             verify_backup(store, many, None)
         with (tmp_path / f"{manifest.name}.json").open("ab") as file:
             file.truncate(150 << 20)
@@ -240,7 +240,7 @@ def test_an_archive_of_keys_has_plain_files_alone(tmp_path: Path) -> None:
     for name in ("large", "link"):
         subprocess.run(["tar", "--create", "--sparse", "--file=x.tar", name], cwd=tmp_path, check=True)
         assert (tmp_path / "x.tar").stat().st_size < 20_000
-        with pytest.raises(DamagedBackup, match="no plain file"):
+        with pytest.raises(DamagedBackup, match="not a regular file"):
             unpack((tmp_path / "x.tar").read_bytes())
 
 
@@ -261,9 +261,9 @@ def test_a_manifest_with_checks_of_earlier_versions_opens(client: MemberClient, 
 
 def test_incomplete_and_broken_backups_are_not_listed(client: MemberClient, tmp_path: Path) -> None:
     with open_store(str(tmp_path)) as store:
-        with pytest.raises(NoSuchBackup, match="holds no backup"):
+        with pytest.raises(NoSuchBackup, match=r"no backups.* found"):
             find_backup(store, "latest")
-        with pytest.raises(NoSuchBackup, match="not the name of a backup"):
+        with pytest.raises(NoSuchBackup, match="not a backup name"):
             find_backup(store, "../etc/passwd")
         manifest = take_backup(client, store, None)
         assert find_backup(store, f"{manifest.name}.db") == manifest
@@ -273,7 +273,7 @@ def test_incomplete_and_broken_backups_are_not_listed(client: MemberClient, tmp_
         assert read_catalog(store).backups == ()
         assert len(read_catalog(store).broken) == 1
         (tmp_path / f"{manifest.name}.json").write_text("{}")
-        assert "cannot be read" in read_catalog(store).broken[0]
+        assert "is invalid" in read_catalog(store).broken[0]
         (tmp_path / f"{manifest.name}.json").unlink()
         assert read_catalog(store).leftovers == (f"{manifest.name}.db", f"{manifest.name}.tar")
         with pytest.raises(NoSuchBackup, match="interrupted"):

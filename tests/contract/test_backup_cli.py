@@ -63,7 +63,7 @@ def test_a_new_key_is_readable_by_its_owner_alone_and_replaces_no_file(tmp_path:
 
 def test_list_shows_the_newest_first_and_names_incomplete_uploads(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
-    assert "holds no backup" in run("list", "--store", str(tmp_path / "store")).stdout
+    assert "No backups found" in run("list", "--store", str(tmp_path / "store")).stdout
     older, newer = add_backup(tmp_path / "store", days=3, proven=True), add_backup(tmp_path / "store", days=0)
     (tmp_path / "store" / "prod-20310101T000000Z-r1.db").write_bytes(b"half")
     (tmp_path / "store" / "notes.txt").write_text("of somebody else")
@@ -100,7 +100,7 @@ def test_two_clusters_of_one_name_do_not_prune_each_other(tmp_path: Path) -> Non
 
 def test_the_latest_backup_is_deleted_only_by_its_name(tmp_path: Path) -> None:
     backup = add_backup(tmp_path, days=0)
-    with pytest.raises(UsageError, match="name the backup"):
+    with pytest.raises(UsageError, match="cannot delete `latest`"):
         run("delete", "latest", "--store", str(tmp_path), "--yes")
     run("delete", backup.name, "--store", str(tmp_path), "--yes")
     assert not list(tmp_path.iterdir())
@@ -121,7 +121,7 @@ def test_a_backup_in_clear_is_refused_where_a_key_is_given(client: MemberClient,
         sealed = take_backup(client, store, Recipients((recipient,)), age=timedelta(days=1))
         planted = take_backup(client, store, None)
     opening = ("--store", location, "--identity", str(key))
-    with pytest.raises(UsageError, match="not encrypted, so anybody may have written it"):
+    with pytest.raises(UsageError, match="not encrypted, so anyone could have written it"):
         run("open", "latest", *opening)
     assert run("verify", "latest", *opening).exit_code == Exit.USAGE
     result = run("verify", "--all", *opening, "-o", "json")
@@ -131,20 +131,20 @@ def test_a_backup_in_clear_is_refused_where_a_key_is_given(client: MemberClient,
     }
     accepted = run("verify", "latest", *opening, "--allow-unencrypted")
     assert accepted.exit_code == Exit.OK
-    assert "anybody may have written it" in accepted.stdout
+    assert "anyone could have written it" in accepted.stdout
 
 
 def test_a_store_without_a_backup_does_not_pass_for_verified(tmp_path: Path) -> None:
-    with pytest.raises(NoSuchBackup, match="holds no backup"):
+    with pytest.raises(NoSuchBackup, match="no backups found"):
         run("verify", "--all", "--store", str(tmp_path))
 
 
 def test_the_store_and_the_backup_must_be_named() -> None:
     for words in (["list"], ["show", "latest"], ["verify", "latest"], ["prune", "--keep-last", "1"]):
-        with pytest.raises(UsageError, match="no store is given"):
+        with pytest.raises(UsageError, match="no backup location"):
             run(*words)
     for words in (["verify"], ["verify", "latest", "--all"]):
-        with pytest.raises(UsageError, match="name a backup"):
+        with pytest.raises(UsageError, match="either a backup name or --all"):
             run(*words, "--store", "/nowhere")
 
 
@@ -192,7 +192,7 @@ def test_the_decryption_key_is_chosen_by_options(tmp_path: Path) -> None:
     for identity in (tmp_path / "words", tmp_path / "missing"):
         with pytest.raises(UsageError):
             decryption_wanted((), identity, None)
-    with pytest.raises(UsageError, match="exclude one another"):
+    with pytest.raises(UsageError, match="mutually exclusive"):
         decryption_wanted((), tmp_path / "key", tmp_path / "words")
 
 

@@ -135,7 +135,7 @@ def test_a_damaged_one_is_refused(
 
 def test_files_that_its_manifest_does_not_name_are_refused(client: MemberClient, tmp_path: Path) -> None:
     name = take_schema1_backup(client, tmp_path, None, change=lambda manifest: manifest | {"parts": []})
-    with open_store(str(tmp_path)) as store, pytest.raises(DamagedBackup, match="does not hold the files"):
+    with open_store(str(tmp_path)) as store, pytest.raises(DamagedBackup, match="does not contain the files"):
         verify_backup(store, find_backup(store, name), None)
 
 
@@ -143,7 +143,7 @@ def test_a_damaged_description_is_named(client: MemberClient, tmp_path: Path) ->
     name = take_schema1_backup(client, tmp_path, None)
     path = tmp_path / f"{name}.json"
     told = json.loads(path.read_text())
-    for change, reason in (({"node": "--all"}, "cannot be read: node"), ({"name": "prod-x"}, "another backup")):
+    for change, reason in (({"node": "--all"}, "is invalid: node"), ({"name": "prod-x"}, "another backup")):
         path.write_text(json.dumps(told | change))
         with open_store(str(tmp_path)) as store:
             assert reason in read_catalog(store).broken[0]
@@ -188,7 +188,7 @@ def test_what_a_stream_has_left_is_named_and_deleted_with_its_backup(client: Mem
     for ending in ("00000001-r99-1935990489000.seg", "stream", "streamkey"):
         (tmp_path / f"{name}.{ending}").write_bytes(b"x")
     listed = run("list", "--store", str(tmp_path)).stdout
-    assert "3 objects of a stream" in listed
+    assert "3 stream objects" in listed
     assert f"cpkit backup delete {name}" in listed
     run("delete", name, "--store", str(tmp_path), "--yes")
     assert not list(tmp_path.iterdir())

@@ -100,7 +100,7 @@ def test_a_damaged_key_is_refused_with_its_node_and_path(
         assert take.read_signing_key(connection) == OWN
         for damaged in (OWN[:50].encode(), b"\xff\0", OWN.replace("PRIVATE", "PUBLIC").encode()):
             path.write_bytes(damaged)
-            with pytest.raises(CpkitError, match=f"^cp1: {path}, which signs backups, is damaged$") as refused:
+            with pytest.raises(CpkitError, match=f"^cp1: the backup signing key {path} is damaged$") as refused:
                 take.read_signing_key(connection)
             assert "cpkit reconfigure" in refused.value.hint
 
@@ -108,8 +108,8 @@ def test_a_damaged_key_is_refused_with_its_node_and_path(
 @pytest.mark.parametrize(
     ("signers", "said"),
     [
-        ("[]", "or `latest` means the newest backup, whoever has made it"),
-        (f"[{public_half(STRANGER)}]", "or `latest` means an older backup"),
+        ("[]", "or `latest` will select the newest backup, whoever made it"),
+        (f"[{public_half(STRANGER)}]", "or `latest` will select an older backup"),
         (f"[{public_half(OWN)}]", ""),
     ],
     ids=["none", "another", "its own"],  # the keys are new in each process

@@ -206,7 +206,7 @@ def test_wrong_locations_are_refused(tmp_path: Path) -> None:
         with pytest.raises(UsageError) as caught, open_store(location):
             pass
         assert "secret" not in str(caught.value)
-    with pytest.raises(UsageError, match="unknown option"), open_store("s3://bucket/x?endpiont=x"):
+    with pytest.raises(UsageError, match="unknown S3 option"), open_store("s3://bucket/x?endpiont=x"):
         pass
     with open_store(str(tmp_path / "no" / "such")) as store:
         with pytest.raises(StoreError, match="no such"):

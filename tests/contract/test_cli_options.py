@@ -90,8 +90,8 @@ def cpkit(*words: str, folder: Path | None = None, **variables: str) -> "subproc
         ("health -i example -K", 2, "Set ansible_become_password"),
         ("gate before cp9 -i example", 2, "'cp9' is not a node"),
         ("upgrade plan -i example --to 1.2", 2, "Kubernetes 1.2 is not supported"),
-        ("etcd move-leader wk1 -i example", 2, "'wk1' is not a member"),
-        ("init new --control-plane a=192.0.2.1 --worker a=192.0.2.2 --endpoint 192.0.2.1", 2, "a is given twice"),
+        ("etcd move-leader wk1 -i example", 2, "'wk1' is not an etcd member"),
+        ("init new --control-plane a=192.0.2.1 --worker a=192.0.2.2 --endpoint 192.0.2.1", 2, "duplicate host name a"),
     ],
 )
 def test_a_newcomer_is_helped(words: str, code: int, said: str, folder: Path) -> None:

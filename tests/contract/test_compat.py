@@ -36,13 +36,13 @@ def test_earlier_names_are_turned_into_those_of_today(given: str, today: str) ->
 
 
 def test_an_earlier_option_works(tmp_path: Path) -> None:
-    assert "holds no backup" in invoke(app, "backup", "list", "--from", str(tmp_path)).stdout
+    assert "No backups found" in invoke(app, "backup", "list", "--from", str(tmp_path)).stdout
 
 
 @pytest.mark.parametrize(
     ("command", "instead"),
     [
-        ("resume -i prod", "Run the interrupted command again"),
+        ("resume -i prod", "run the interrupted command again"),
         ("backup stream -i prod", "Take backups more often"),
         ("restore etcd -i prod --to-revision 7", "cpkit restore etcd BACKUP"),
         ("rotate-certs schedule", "from cron"),

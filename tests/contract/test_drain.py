@@ -88,7 +88,7 @@ def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.C
     ):
         api.kubectl("create", "--filename=-", stdin=each)
     api.kubectl("patch", "pod", "ended", "--subresource=status", '--patch={"status": {"phase": "Succeeded"}}')
-    with pytest.raises(Refused, match="no controller would start bare and owned of default again") as refused:
+    with pytest.raises(Refused, match="no controller would recreate bare and owned in namespace default") as refused:
         plan_drain(cluster, captured("healthy"), ["wk1"])
     assert refused.value.node == "wk1"
     assert "kubectl delete pod --namespace default bare owned\n" in refused.value.hint

@@ -110,7 +110,7 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         ("cluster_nmae: x", 3, "did you mean 'cluster_name'"),
         ("mine: x", 3, "names of your own begin with x_"),
         ("kubernetes_version: 1.36.3", 3, "did you mean 'cluster_kubernetes_version'"),
-        ("cluster_kubernetes_version: 1.30.1", 3, "Kubernetes 1.30 is not supported. Supported minors: 1.35"),
+        ("cluster_kubernetes_version: 1.30.1", 3, "Kubernetes 1.30 is not supported. Supported versions: 1.35"),
         ("cluster_kubernetes_version: 1.36", 3, "must be text; write it in quotes"),
         ("cluster_etcd_version: 3.5.9", 3, "cluster_etcd_version 3.5.9 is older than 3.6.11"),
         ("cluster_service_cidr: 10.244.0.0/20", 3, "cluster_service_cidr 10.244.0.0/20 overlaps cluster_pod_cidr"),

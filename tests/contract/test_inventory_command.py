@@ -79,7 +79,7 @@ def test_passwords_are_not_shown(inventory: Path, output: str) -> None:
     done = invoke(inventory_app, "-i", str(inventory), "-o", output)
     assert "hunter" not in done.output
     assert "ansible_become_password" in done.stdout
-    assert "none of the groups control_plane, load_balancer and worker: lb1" in done.stderr
+    assert "not in the control_plane, load_balancer, or worker group: lb1" in done.stderr
 
 
 def test_the_page_fits_a_terminal(inventory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def test_the_page_fits_a_terminal(inventory: Path, monkeypatch: pytest.MonkeyPat
 
 def test_a_second_inventory_is_refused(inventory: Path) -> None:
     for app in (inventory_app, health_app):
-        with pytest.raises(UsageError, match="cpkit takes one inventory"):
+        with pytest.raises(UsageError, match="cpkit takes only one inventory"):
             invoke(app, "-i", str(inventory), "--inventory", str(inventory))
 
 

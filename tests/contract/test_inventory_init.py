@@ -98,7 +98,7 @@ def test_an_existing_inventory_is_not_changed(working_directory: Path) -> None:
         (("p", "--control-plane", "a=192.0.2.1", "--endpoint", "192.0.2.1:1"), "port 6443"),
         (
             ("p", "--control-plane", "a=192.0.2.1,a=192.0.2.2,a=192.0.2.3", "--endpoint", "x"),
-            "the name a is given twice",
+            "duplicate host name a",
         ),
         (("p", "--control-plane", "a: b=192.0.2.1", "--endpoint", "x"), "'a: b'"),
         (("p", "--control-plane", "a={{ x }}", "--endpoint", "x"), "'{{ x }}' is no"),

@@ -80,7 +80,7 @@ def test_a_second_run_is_refused_naming_who_holds_the_lock() -> None:
     with open_run("prod", "bootstrap"), pytest.raises(Locked) as refusal, open_run("prod", "upgrade"):
         pass
     assert refusal.value.code == Exit.LOCKED
-    for words in ("prod", user_and_host(), "runs bootstrap", f"process {os.getpid()}"):
+    for words in ("prod", user_and_host(), "running bootstrap", f"process {os.getpid()}"):
         assert words in str(refusal.value)
 
 

@@ -127,9 +127,9 @@ def test_wrong_keys_and_stores_are_refused(make: Make, tmp_path: Path) -> None:
     empty.mkdir()
     make_identity(tmp_path / "other.key")
     stored.expect_refusal(Exit.REFUSED, "does not decrypt", "--identity", str(tmp_path / "other.key"))
-    stored.expect_refusal(Exit.USAGE, "holds no backup", "--store", str(empty))
+    stored.expect_refusal(Exit.USAGE, "not found in", "--store", str(empty))
     stored.expect_refusal(Exit.USAGE, "holds no backup of lab", "--store", str(empty), name="latest")
-    stored.expect_refusal(Exit.USAGE, "no store is given", "--store", "")
+    stored.expect_refusal(Exit.USAGE, "no backup location", "--store", "")
 
 
 @pytest.mark.parametrize(

@@ -156,14 +156,14 @@ def test_a_run_is_found_by_name_or_prefix_and_the_newest_without_one() -> None:
 
 
 def test_an_unknown_or_ambiguous_name_is_refused() -> None:
-    with pytest.raises(UsageError, match="there is no run of any cluster"):
+    with pytest.raises(UsageError, match="no run found for any cluster"):
         find_run("")
     first = record_run("bootstrap")
     record_run("upgrade")
-    with pytest.raises(UsageError, match="may be") as ambiguous:
+    with pytest.raises(UsageError, match="matches several runs") as ambiguous:
         find_run("20")
     assert first.name in ambiguous.value.message
-    with pytest.raises(UsageError, match="there is no run '20' of other"):
+    with pytest.raises(UsageError, match="no run '20' found for other"):
         find_run("20", "other")
 
 
@@ -200,16 +200,16 @@ def test_the_page_draws_lanes_turns_leaders_latency_and_failures() -> None:
     assert {"all nodes", "cp1", "cp2", "cp3", "API latency"} <= set(texts)
     titles = [str(each.text) for each in svg.iter("title")]
     assert sum(title.startswith("Upgrade etcd on ") for title in titles) == 2
-    assert "cp1 leads etcd after cp2, term 3" in titles
+    assert "etcd leader changed from cp2 to cp1, term 3" in titles
     assert "1 of 2 requests failed at 1 s" in titles
-    assert "cp1: it was being restarted, from 0 to 2 s" in titles
+    assert "cp1: API server restarting, from 0 to 2 s" in titles
     assert not any(title.startswith("cp3: ") for title in titles)  # it never answered, so nothing is claimed of it
-    assert "never answered" in page
+    assert "never responded" in page
     numbers = [float(value) for box in svg.iter("rect") for name, value in box.items() if name in {"x", "width"}]
     assert numbers
     assert min(numbers) >= 0
     assert all(float(box.get("x", 0)) + float(box.get("width", 0)) <= 1100 for box in svg.iter("rect"))
-    assert {"1 of 4", "0 of 7", "ends of a watch, for 0.31 s at most"} <= set(Page(page).texts)
+    assert {"1 of 4", "0 of 7", "watch disconnects, longest gap 0.31 s"} <= set(Page(page).texts)
 
 
 def test_the_page_loads_no_resources_and_runs_no_scripts() -> None:

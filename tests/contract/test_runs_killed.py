@@ -36,7 +36,7 @@ def test_a_run_is_running_until_its_process_is_killed() -> None:
         assert [each.outcome for each in list_runs("prod")] == ["running"]
         process.send_signal(signal.SIGKILL)
     (record,) = list_runs("prod")
-    assert (record.outcome, record.reason) == ("killed", "its process died during: Upgrade etcd on cp1")
+    assert (record.outcome, record.reason) == ("killed", "the process died during: Upgrade etcd on cp1")
     assert [(step.name, step.outcome) for step in record.steps] == [
         ("Install the binaries on all nodes", "done"),
         ("Upgrade etcd on cp1", "killed"),

@@ -63,14 +63,14 @@ def test_an_unsuitable_follower_is_not_used(fields: dict[str, object]) -> None:
     )
     alone = choose_member(snapshot_with(*both_followers(**fields)))
     assert alone.leader
-    assert alone.reason == "the leader: no other voter is caught up"
+    assert alone.reason == "the leader, because no other voter is caught up"
 
 
 def test_a_member_whose_hash_differs_from_the_majority_is_not_used() -> None:
     for which in (0, 1):
         snapshot = snapshot_with(member_status(which, hash=1))
         assert snapshot.etcd.statuses[choose_member(snapshot).node].hash != 1
-    with pytest.raises(Refused, match="holds other keys"):
+    with pytest.raises(Refused, match="different data than the majority"):
         choose_member(snapshot_with(member_status(0, hash=1), member_status(1, hash=2), member_status(-1, hash=3)))
 
 
@@ -102,7 +102,7 @@ def test_a_member_is_found_in_every_captured_cluster() -> None:
 
 
 def test_without_an_answering_member_the_source_is_unknown_not_refused() -> None:
-    with pytest.raises(Unreachable, match="does not answer"):
+    with pytest.raises(Unreachable, match="is unreachable"):
         choose_member(snapshot_with(member_status(-1, error="gone"), *both_followers(error="gone")))
 
 
@@ -123,7 +123,7 @@ def test_a_source_in_the_minority_at_the_backups_revision_is_refused() -> None:
     refuse_minority("cp1", [*hashes(7), Hash("cp2", 8, 5, 2)])  # compacted elsewhere, so its hash cannot be compared
     refuse_minority("cp9", hashes(7, 8, 9))  # its own hash is unknown
     for values in ((8, 7, 7), (7, 8), (7, 8, 9)):
-        with pytest.raises(Refused, match="other keys at revision 5"):
+        with pytest.raises(Refused, match="at revision 5 differs"):
             refuse_minority("cp1", hashes(*values))
 
 

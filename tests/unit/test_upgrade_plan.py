@@ -364,7 +364,7 @@ def test_bootstrap_refuses_a_cluster_of_another_version(component: str, running:
     assert facts.host is not None
     components = {**facts.host.components, component: Component(running, selected)}
     nodes = {**snapshot.nodes, "cp3": replace(facts, host=replace(facts.host, components=components))}
-    with pytest.raises(Refused, match=f"{component} is 1.30.0, and the inventory asks for") as refused:
+    with pytest.raises(Refused, match=f"{component} is 1.30.0, but the inventory specifies") as refused:
         require_inventory_versions(replace(snapshot, nodes=nodes))
     assert (refused.value.node, "cpkit upgrade rolling" in refused.value.hint) == ("cp3", True)
 

@@ -32,9 +32,9 @@ def test_a_worker_is_given_up_only_once_its_kubelet_is_silent_as_well() -> None:
 
 def test_a_machine_does_not_get_the_name_of_a_node_that_is_another_machine() -> None:
     refuse_taken_names(captured("healthy"), ["wk1", "wk9"])
-    with pytest.raises(Refused, match="has a Node wk1 already"):
+    with pytest.raises(Refused, match="wk1 is already registered"):
         refuse_taken_names(snapshot_with(lambda raw: raw["nodes"].pop("wk1")), ["wk1"])
-    with pytest.raises(Refused, match="has a Node wk1 already"):
+    with pytest.raises(Refused, match="wk1 is already registered"):
         refuse_taken_names(snapshot_with(lambda raw: host(raw, "wk1")["units"].pop("kubelet")), ["wk1"])
 
 
