@@ -23,6 +23,12 @@ pytestmark = pytest.mark.long(minutes=40)
 
 PATIENCE = 900  # seconds for anything in the guest
 POLL = 10  # every check takes processor time from what it waits for
+# With the default leases, the controllers lose leadership and restart whenever the emulated CPU is busy.
+LONG_LEASES = {
+    "leader-elect-lease-duration": "60s",
+    "leader-elect-renew-deadline": "50s",
+    "leader-elect-retry-period": "10s",
+}
 POD = """
 apiVersion: v1
 kind: Pod
@@ -90,6 +96,8 @@ def node(tmp_path_factory):
         assert done.returncode == Exit.OK, done.stderr
         with (node.inventory / "group_vars/all.yml").open("a") as variables:
             variables.write("cluster_timeout_scale: 10\n")
+            for component in ("kube_controller_manager", "kube_scheduler"):
+                variables.write(f"{component}_extra_args: {json.dumps(LONG_LEASES)}\n")
             variables.write(f"ansible_ssh_common_args: -o UserKnownHostsFile={booted.known_hosts}\n")
         words = ("bootstrap", "-i", str(node.inventory), "--yes", "--kubeconfig", str(node.kubeconfig))
         done = run_cpkit(*words, timeout=TIMEOUT)
