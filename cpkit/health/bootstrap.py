@@ -1,4 +1,4 @@
-"""How far a bootstrap has come, and whether the cluster has the inventory's nodes."""
+"""Determine how far a bootstrap has progressed, and whether etcd's members match the inventory."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -14,16 +14,17 @@ from cpkit.text import join
 
 @dataclass(frozen=True)
 class BootstrapStage:
-    """How far a bootstrap has come."""
+    """The progress of a bootstrap."""
 
     stage: Literal["new", "begun", "running"]
-    absent: dict[str, tuple[str, ...]]  # node -> units that do not run there
+    absent: dict[str, tuple[str, ...]]  # node -> units that are not running
 
 
 def bootstrap_stage(snapshot: Snapshot) -> BootstrapStage:
-    """Find out how far a bootstrap has come.
+    """Determine how far a bootstrap has progressed.
 
-    Refuse members that are not in the inventory or lost their data: an existing cluster is never initialised again.
+    Refuse if an etcd member is not in the inventory or has lost its data, so that an existing cluster is never
+    initialized again.
     """
     refuse_unknown_members(snapshot)
     _refuse_missing_members(snapshot)
@@ -49,7 +50,7 @@ def refuse_unknown_members(snapshot: Snapshot) -> None:
             text = f"etcd has a member {name} at {join(row.peer_urls)}"
             raise Refused(
                 f"{text}, which is not a control-plane node of the inventory",
-                hint=f"Add that node to the inventory again or, if it is gone for good: cpkit node remove {name}",
+                hint=f"Add that node to the inventory again or, if it is permanently lost: cpkit node remove {name}",
             )
 
 
@@ -58,7 +59,7 @@ def _refuse_missing_members(snapshot: Snapshot) -> None:
     if missing and snapshot.etcd.members:
         raise Refused(
             f"the cluster exists, and {', '.join(missing)} {'are' if len(missing) > 1 else 'is'} not a member of it",
-            hint=f"Let {'them' if len(missing) > 1 else 'it'} join: cpkit node add {' '.join(missing)}",
+            hint=f"Add {'them' if len(missing) > 1 else 'it'} to the cluster: cpkit node add {' '.join(missing)}",
         )
 
 

@@ -1,4 +1,4 @@
-"""Check certificates, keys and CA rotation."""
+"""Check certificates, keys, and CA rotation."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -9,7 +9,7 @@ from cpkit.health.checks import (
     NODE_HINT,
     Finding,
     Level,
-    NodeSeen,
+    NodeContext,
     Verdict,
     check,
     fail,
@@ -28,8 +28,8 @@ from cpkit.text import join, plural
 
 DAY = 86400.0
 WARN_DAYS, FAIL_DAYS = 30, 7
-MEMORY_DAYS = 60  # a certificate in memory needs a restart, so it is reported earlier
-# Port -> the unit that serves there, and the file it serves.
+MEMORY_DAYS = 60  # only a restart renews an in-memory certificate, so it is reported earlier
+# Port -> the unit that listens on it, and its serving certificate.
 SERVERS = {
     "2379": ("etcd", f"{PKI}/etcd/server.crt"),
     "2380": ("etcd", f"{PKI}/etcd/peer.crt"),
@@ -39,12 +39,12 @@ SERVERS = {
     "10250": ("kubelet", f"{PKI}/kubelet.crt"),
 }
 NO_SERVER = ("Connection refused", "timed out")
-# What a node needs on its disk for its services to start again.
+# The checks that must pass for a node's services to start again.
 RETURN = ("certs.present", "certs.valid", "certs.chain", "certs.keys", "certs.names", "certs.authorities")
 
 
 def short_path(path: str) -> str:
-    """A path without the directories of kubeadm's certificates."""
+    """Return a certificate's path without its standard directory."""
     return path.removeprefix(f"{PKI}/").removeprefix("/etc/kubernetes/").removeprefix(f"{KUBELET_PKI}/")
 
 
@@ -58,28 +58,27 @@ def format_days(days: float) -> str:
 
 
 def _problems_or(problems: Iterable[Verdict], good: str) -> Iterator[Verdict]:
-    """All problems; without any, that all is well, unless there is nothing to say."""
-    found = list(problems)
-    yield from found or ([ok(good)] if good else [])
+    """Yield the problems, or else an ok verdict with the text `good`, unless that is empty."""
+    yield from list(problems) or ([ok(good)] if good else [])
 
 
-def _files(seen: NodeSeen) -> tuple[str, ...]:
+def _files(context: NodeContext) -> tuple[str, ...]:
     """Return the paths of the certificates that the layout installs on a node."""
-    layout = seen.snapshot.layout
-    if seen.node.role == "worker":
+    layout = context.snapshot.layout
+    if context.node.role == "worker":
         return AUTHORITIES[0], leaf_path(layout.kubelet_leaf)
     absent = {"super-admin.conf"}  # kubeadm writes it only on the first node, and users may remove it
-    if seen.host.without_kubelet:
+    if context.host.without_kubelet:
         absent.add("kubelet")
-    if seen.snapshot.plan.external_etcd:
+    if context.snapshot.plan.external_etcd:
         absent |= {name for name in layout.leaves if name.startswith("etcd/")}
     return (*AUTHORITIES, *(leaf_path(name) for name in layout.leaves if name not in absent))
 
 
-def _readable(seen: NodeSeen) -> list[Certificate]:
-    """Those that can be read; others on a node are the user's own."""
-    ours = _files(seen)
-    return [each for each in seen.node.certificates if not each.error and each.path.partition("#")[0] in ours]
+def _readable(context: NodeContext) -> list[Certificate]:
+    """Return the layout's certificates that could be read. Any others on the node belong to the user."""
+    paths = _files(context)
+    return [cert for cert in context.node.certificates if not cert.error and cert.path.partition("#")[0] in paths]
 
 
 def _count(certificates: list[Certificate], text: str) -> str:
@@ -87,121 +86,127 @@ def _count(certificates: list[Certificate], text: str) -> str:
 
 
 @node_check("certs.present", scope="kubernetes", gate=("after",))
-def present(seen: NodeSeen) -> Iterator[Verdict]:
+def present(context: NodeContext) -> Iterator[Verdict]:
     """Every CA, certificate and kubeconfig exists and can be read."""
-    found, remedy = {each.path: each for each in seen.node.certificates}, seen.snapshot.layout.remedies
-    missing = [path for path in _files(seen) if path not in found and path != leaf_path(HEALTHCHECK_CLIENT)]
+    certificates, remedy = {cert.path: cert for cert in context.node.certificates}, context.remedies
+    missing = [path for path in _files(context) if path not in certificates and path != leaf_path(HEALTHCHECK_CLIENT)]
     problems = (
         [fail(f"missing certificates: {join(map(short_path, missing))}", remedy.issue(missing[0]))] if missing else []
     )
     problems += [
-        fail(f"{short_path(path)} cannot be read: {each.error}", remedy.issue(path))
-        for path, each in found.items()
-        if each.error
+        fail(f"{short_path(path)} cannot be read: {cert.error}", remedy.issue(path))
+        for path, cert in certificates.items()
+        if cert.error
     ]
-    return _problems_or(problems, f"{len(found)} certificates are present")
+    return _problems_or(problems, f"{len(certificates)} certificates are present")
 
 
 @node_check("certs.valid", scope="kubernetes", gate=("after",))
-def valid(seen: NodeSeen) -> Iterator[Verdict]:
+def valid(context: NodeContext) -> Iterator[Verdict]:
     """Every certificate is valid now."""
-    certificates, problems, now = _readable(seen), [], seen.snapshot.taken
-    for each in certificates:
-        if each.not_before > now:
-            text = f"{short_path(each.path)} is not valid for another {(each.not_before - now) / DAY:.1f} days"
+    certificates, problems, now = _readable(context), [], context.snapshot.taken
+    for cert in certificates:
+        if cert.not_before > now:
+            text = f"{short_path(cert.path)} is not valid for another {(cert.not_before - now) / DAY:.1f} days"
             problems.append(fail(text, "Check the clocks on the nodes and on this host."))
-        elif each.not_after <= now:
-            text = f"{short_path(each.path)} expired {format_days(days_left(each, now))} ago"
-            problems.append(fail(text, seen.snapshot.layout.remedies.recover(each.path)))
+        elif cert.not_after <= now:
+            text = f"{short_path(cert.path)} expired {format_days(days_left(cert, now))} ago"
+            problems.append(fail(text, context.remedies.recover(cert.path)))
     return _problems_or(problems, _count(certificates, "are valid"))
 
 
 @node_check("certs.expiry", scope="kubernetes")
-def expiry(seen: NodeSeen) -> Iterator[Verdict]:
+def expiry(context: NodeContext) -> Iterator[Verdict]:
     """No certificate expires within 30 days. The check fails at 7 days."""
-    problems, now, remedy = [], seen.snapshot.taken, seen.snapshot.layout.remedies
-    lasting = sorted((left, each.path) for each in _readable(seen) if (left := days_left(each, now)) > 0)
-    for left, path in lasting:
+    problems, now, remedy = [], context.snapshot.taken, context.remedies
+    unexpired = sorted((left, cert.path) for cert in _readable(context) if (left := days_left(cert, now)) > 0)
+    for left, path in unexpired:
         if left <= WARN_DAYS:
             text = f"{short_path(path)} expires in {format_days(left)}"
             hint = remedy.replace_ca() if path in AUTHORITIES else remedy.renew(path)
             problems.append(fail(text, hint) if left <= FAIL_DAYS else warn(text, hint))
-    first = f"{short_path(lasting[0][1])} expires first, in {format_days(lasting[0][0])}" if lasting else ""
+    first = f"{short_path(unexpired[0][1])} expires first, in {format_days(unexpired[0][0])}" if unexpired else ""
     return _problems_or(problems, first)
 
 
 @node_check("certs.chain", scope="kubernetes", gate=("after",))
-def chain(seen: NodeSeen) -> Iterator[Verdict]:
+def chain(context: NodeContext) -> Iterator[Verdict]:
     """Every certificate is signed by the CA on its node."""
-    certificates, problems = _readable(seen), []
-    for each in certificates:
-        if each.signed_by != (wanted := ca_file_of(each.path)):
-            by = short_path(each.signed_by) or "a CA that is not on this node"
-            text = f"{short_path(each.path)} is signed by {by}, not by {short_path(wanted)}"
-            problems.append(fail(text, seen.snapshot.layout.remedies.issue(each.path)))
+    certificates, problems = _readable(context), []
+    for cert in certificates:
+        if cert.signed_by != (wanted := ca_file_of(cert.path)):
+            signer = short_path(cert.signed_by) or "a CA that is not on this node"
+            text = f"{short_path(cert.path)} is signed by {signer}, not by {short_path(wanted)}"
+            problems.append(fail(text, context.remedies.issue(cert.path)))
     return _problems_or(problems, _count(certificates, "are signed by their CA"))
 
 
 @node_check("certs.keys", scope="kubernetes", gate=("after",))
-def keys(seen: NodeSeen) -> Iterator[Verdict]:
+def keys(context: NodeContext) -> Iterator[Verdict]:
     """Every private key matches its certificate. A CA's key may be stored elsewhere."""
-    certificates = _readable(seen)
-    words = {"mismatch": "does not match", "absent": "is missing", "unreadable": "cannot be read"}
+    certificates = _readable(context)
+    descriptions = {"mismatch": "does not match", "absent": "is missing", "unreadable": "cannot be read"}
     problems = [
         fail(
-            f"the private key for {short_path(each.path)} {words[each.key]}",
-            seen.snapshot.layout.remedies.issue(each.path),
+            f"the private key for {short_path(cert.path)} {descriptions[cert.key]}",
+            context.remedies.issue(cert.path),
         )
-        for each in certificates
-        if each.key in words and not (each.authority and each.key == "absent")
+        for cert in certificates
+        if cert.key in descriptions and not (cert.authority and cert.key == "absent")
     ]
-    matching = [each for each in certificates if each.key == "match"]
+    matching = [cert for cert in certificates if cert.key == "match"]
     return _problems_or(problems, f"private keys match their certificates ({len(matching)})" if certificates else "")
 
 
 @node_check("certs.names", scope="kubernetes", gate=("after",))
-def names(seen: NodeSeen) -> Iterator[Verdict]:
+def names(context: NodeContext) -> Iterator[Verdict]:
     """The SANs of the serving certificates include every address that clients use."""
-    found, plan, address = {each.path: each for each in _readable(seen)}, seen.snapshot.plan, seen.node.address
+    certificates, plan, address = (
+        {cert.path: cert for cert in _readable(context)},
+        context.snapshot.plan,
+        context.node.address,
+    )
     wanted = {
         f"{PKI}/apiserver.crt": {address, plan.endpoint_host, plan.service_address, *plan.extra_sans},
         f"{PKI}/etcd/server.crt": {address, "127.0.0.1"},
         f"{PKI}/etcd/peer.crt": {address},
         f"{PKI}/kubelet.crt": {address},
     }
-    if seen.snapshot.layout.managed:
-        wanted[f"{PKI}/apiserver.crt"].add("127.0.0.1")  # cpkit asks there
-    lacking = {path: sorted(names - set(found[path].sans)) for path, names in wanted.items() if path in found}
+    if context.snapshot.layout.managed:
+        wanted[f"{PKI}/apiserver.crt"].add("127.0.0.1")  # cpkit's own probes connect to this address
+    lacking = {
+        path: sorted(names - set(certificates[path].sans)) for path, names in wanted.items() if path in certificates
+    }
     problems = [
-        fail(f"{short_path(path)} has no SAN for {join(names)}", seen.snapshot.layout.remedies.issue(path))
+        fail(f"{short_path(path)} has no SAN for {join(names)}", context.remedies.issue(path))
         for path, names in lacking.items()
         if names
     ]
-    return _problems_or(problems, "certificates have all required SANs" if found else "")
+    return _problems_or(problems, "certificates have all required SANs" if certificates else "")
 
 
 @node_check("certs.served", scope="kubernetes", gate=("after",))
-def served(seen: NodeSeen) -> Iterator[Verdict]:
+def served(context: NodeContext) -> Iterator[Verdict]:
     """Every running service has loaded the certificate on disk."""
-    disk = {each.path: each.fingerprint for each in _readable(seen)}
-    remedy, loaded = seen.snapshot.layout.remedies, []
+    disk = {cert.path: cert.fingerprint for cert in _readable(context)}
+    remedy, loaded = context.remedies, []
     problems = [
         warn(
             f"{name} still uses the certificate from before the renewal",
-            f"Before the old certificate expires: {remedy.restart(name, seen.node.name)}",
+            f"Before the old certificate expires: {remedy.restart(name, context.node.name)}",
         )
-        for name in seen.host.outdated
+        for name in context.host.outdated
     ]
     for port, (unit, path) in SERVERS.items():
-        state = seen.host.units.get(unit)
+        state = context.host.units.get(unit)
         if state is None or not state.running or path not in disk:
             continue  # node.units and certs.present report it
-        shown = seen.node.served.get(port)
-        if shown is None:
-            why, hint = seen.host.missing.get(f"served:{port}", "not read"), f"On the node: {remedy.logs(unit)}"
+        presented = context.node.served.get(port)
+        if presented is None:
+            why, hint = context.host.missing.get(f"served:{port}", "not read"), f"On the node: {remedy.logs(unit)}"
             problems.append(unknown(f"cannot read the certificate that {unit} serves on port {port}: {why}", hint))
-        elif shown.fingerprint != disk[path]:
-            hint = f"It should reload within a minute. If it does not: {remedy.restart(unit, seen.node.name)}"
+        elif presented.fingerprint != disk[path]:
+            hint = f"It should reload within a minute. If it does not: {remedy.restart(unit, context.node.name)}"
             problems.append(fail(f"{unit} on port {port} has not loaded {short_path(path)}", hint))
         else:
             loaded.append(port)
@@ -210,93 +215,93 @@ def served(seen: NodeSeen) -> Iterator[Verdict]:
 
 
 @node_check("certs.accepted", gate=("after",))
-def accepted(seen: NodeSeen) -> Iterator[Verdict]:
+def accepted(context: NodeContext) -> Iterator[Verdict]:
     """Every reachable server accepts the client certificates."""
-    clients = seen.host.clients
+    clients = context.host.clients
     refused = {name: probe.error or f"HTTP {probe.status}" for name, probe in clients.items() if is_refused(probe)}
     good = sum(probe.ok for probe in clients.values())
     problems = [
-        fail(f"client certificate {name} was rejected: {why}", seen.snapshot.layout.remedies.renew(name))
+        fail(f"client certificate {name} was rejected: {why}", context.remedies.renew(name))
         for name, why in refused.items()
     ]
     return _problems_or(problems, f"{good} client certificates are accepted" if good else "")
 
 
 def is_refused(probe: Probe) -> bool:
-    """Whether a server refused a credential. One that does not answer says nothing about it."""
+    """Whether a server rejected a credential. An unreachable server proves nothing about it."""
     return probe.status in {401, 403} or (not probe.status and not any(text in probe.error for text in NO_SERVER))
 
 
 @node_check("certs.memory")
-def memory(seen: NodeSeen) -> Iterator[Verdict]:
+def memory(context: NodeContext) -> Iterator[Verdict]:
     """The in-memory loopback certificate that kube-apiserver creates at startup does not expire within 60 days."""
-    shown, serving = seen.node.served.get("loopback"), seen.node.served.get("6443")
-    if shown is None or (serving and shown.fingerprint == serving.fingerprint):
+    presented, serving = context.node.served.get("loopback"), context.node.served.get("6443")
+    if presented is None or (serving and presented.fingerprint == serving.fingerprint):
         return
-    left = days_left(shown, seen.snapshot.taken)
+    left = days_left(presented, context.snapshot.taken)
     text = f"kube-apiserver's loopback certificate expires in {format_days(left)}"
-    hint = f"Only a restart renews it: {seen.snapshot.layout.remedies.restart('kube-apiserver', seen.node.name)}"
+    hint = f"Only a restart renews it: {context.remedies.restart('kube-apiserver', context.node.name)}"
     yield ok(text) if left > MEMORY_DAYS else fail(text, hint) if left <= FAIL_DAYS else warn(text, hint)
 
 
 @check("certs.authorities")
 def authorities(snapshot: Snapshot) -> Iterator[Verdict]:
     """All nodes have the same CAs. During a rotation, one shared CA is enough."""
-    held: dict[str, dict[str, set[str]]] = {}
+    by_node: dict[str, dict[str, set[str]]] = {}
     for name, node in snapshot.control_plane.items():
-        for each in node.certificates:
-            if each.path in AUTHORITIES and not each.error:
-                held.setdefault(name, {}).setdefault(each.path, set()).add(each.fingerprint)
+        for cert in node.certificates:
+            if cert.path in AUTHORITIES and not cert.error:
+                by_node.setdefault(name, {}).setdefault(cert.path, set()).add(cert.fingerprint)
     problems = []
-    for name, mine in held.items():
-        for path, prints in mine.items():
-            others = [theirs[path] for other, theirs in held.items() if other != name and path in theirs]
-            strangers = sum(prints.isdisjoint(other) for other in others)
-            if strangers * 2 > len(others) or (strangers and len(others) == 1):
+    for name, mine in by_node.items():
+        for path, fingerprints in mine.items():
+            others = [theirs[path] for other, theirs in by_node.items() if other != name and path in theirs]
+            disagreeing = sum(fingerprints.isdisjoint(other) for other in others)
+            if disagreeing * 2 > len(others) or (disagreeing and len(others) == 1):
                 hint = "The file is from another cluster or was edited. Copy the CA and its key from another node."
                 problems.append(fail(f"{short_path(path)} differs from the CA on the other nodes", hint, node=name))
-    return _problems_or(problems, f"{join(held)} have the same CAs" if held else "")
+    return _problems_or(problems, f"{join(by_node)} have the same CAs" if by_node else "")
 
 
 @check("certs.rotation", own=True)
 def rotation(snapshot: Snapshot) -> Iterator[Verdict]:
     """No rotation of a CA or of the service account key is unfinished."""
-    held = [facts.host.rotation for facts in snapshot.control_plane.values() if facts.host and facts.host.rotation]
-    if unfinished := tuple(name for name in CA_NAMES if any(name in each.new for each in held)):
+    states = [facts.host.rotation for facts in snapshot.control_plane.values() if facts.host and facts.host.rotation]
+    if unfinished := tuple(name for name in CA_NAMES if any(name in state.new for state in states)):
         what = join(WORDS[name] for name in unfinished)
         yield warn(f"unfinished rotation of {what}", f"Finish it: cpkit rotate-certs {option_names(unfinished)}")
-    elif held:
+    elif states:
         yield ok("no CA rotation is in progress")
 
 
-def judge_handshakes(seen: Mapping[str, tuple[Handshake, ...] | str], stage: Stage) -> tuple[Finding, ...]:
-    """Compare handshakes with what a stage promises. Clients with only old credentials work until the last one."""
-    found = []
-    for node, handshakes in seen.items():
+def judge_handshakes(by_node: Mapping[str, tuple[Handshake, ...] | str], stage: Stage) -> tuple[Finding, ...]:
+    """Check handshakes against a CA rotation stage. Old credentials must work until the last stage."""
+    findings = []
+    for node, handshakes in by_node.items():
         if isinstance(handshakes, str):
-            found.append(Finding("rotation.handshakes", node, "unknown", handshakes, NODE_HINT))
+            findings.append(Finding("rotation.handshakes", node, "unknown", handshakes, NODE_HINT))
             continue
-        for each in handshakes:
-            wanted = stage != "distrust" if each.generation == "old" else stage != "trust" or not each.shows
-            probe, what = each.probe, f"{each.name}, {each.generation} credentials"
-            accepted = bool(probe.status) if each.shows else probe.ok
-            refused = "CERTIFICATE_VERIFY_FAILED" in probe.error if each.shows else is_refused(probe)
+        for handshake in handshakes:
+            wanted = stage != "distrust" if handshake.generation == "old" else stage != "trust" or not handshake.shows
+            probe, what = handshake.probe, f"{handshake.name}, {handshake.generation} credentials"
+            accepted = bool(probe.status) if handshake.shows else probe.ok
+            refused = "CERTIFICATE_VERIFY_FAILED" in probe.error if handshake.shows else is_refused(probe)
             level: Level = "unknown" if accepted == refused else "ok" if accepted == wanted else "fail"
             text = f"{what}: {'accepted' if accepted else 'rejected'}"
             if level != "ok":
                 why = probe.error or f"HTTP {probe.status}"
                 text = f"{what}: should be {'accepted' if wanted else 'rejected'}, but got {why}"
-            found.append(
+            findings.append(
                 Finding("rotation.handshakes", node, level, text, "" if level == "ok" else "See: cpkit health")
             )
-    return tuple(found)
+    return tuple(findings)
 
 
 Kind = Literal["leaf", "ca", "kubeconfig", "key", "memory", "unknown"]
 Use = Literal["yes", "no", "unknown", ""]
 KINDS: tuple[Kind, ...] = ("leaf", "kubeconfig", "ca", "key", "memory", "unknown")
 
-# Who uses a file, by its short name.
+# What each file is used for, by its short name.
 USERS = {
     "apiserver": "API server → clients",
     "apiserver-kubelet-client": "API server → kubelets",
@@ -330,7 +335,7 @@ class Credential:
     """A certificate or a key on a node."""
 
     node: str
-    name: str  # as kubeadm calls it
+    name: str  # kubeadm's name for it
     kind: Kind
     path: str = ""
     subject: str = ""
@@ -344,8 +349,8 @@ class Credential:
     used_by: str = ""
     key: str = ""  # match, mismatch, absent, unreadable
     signed_by: str = ""
-    own_ca: str = ""  # that should have signed it; empty where any may
-    ports: tuple[str, ...] = ()  # where it is served
+    own_ca: str = ""  # the CA that should have signed it; empty if any CA will do
+    ports: tuple[str, ...] = ()  # the ports on which it is served
     served: Use = ""  # whether the service has loaded it
     accepted: Use = ""  # whether servers accept it
     error: str = ""  # why it is unknown
@@ -354,8 +359,8 @@ class Credential:
     def level(self) -> Level:
         if self.error:
             return "unknown" if self.kind == "unknown" else "fail"
-        spoiled = self.key in {"mismatch", "unreadable"} or (self.key == "absent" and self.kind != "ca")
-        if spoiled or self.foreign or "no" in {self.served, self.accepted} or self._ends_within(FAIL_DAYS):
+        bad_key = self.key in {"mismatch", "unreadable"} or (self.key == "absent" and self.kind != "ca")
+        if bad_key or self.foreign or "no" in {self.served, self.accepted} or self._ends_within(FAIL_DAYS):
             return "fail"
         if "unknown" in {self.served, self.accepted}:
             return "unknown"
@@ -363,7 +368,7 @@ class Credential:
 
     @property
     def foreign(self) -> bool:
-        """Whether it is signed by another CA than it should be."""
+        """Whether it is signed by the wrong CA."""
         return self.own_ca not in {"", self.signed_by}
 
     def _ends_within(self, days: float) -> bool:
@@ -382,15 +387,15 @@ CREDENTIAL_CHECKS = (
 
 
 def credentials(snapshot: Snapshot) -> tuple[Credential, ...]:
-    """Every credential on every node. A node that did not answer has one entry that says so."""
-    found = [credential for node in snapshot.nodes.values() for credential in _on(node, snapshot.taken)]
-    order = {each.name: place for place, each in reversed(list(enumerate(found)))}
-    return tuple(sorted(found, key=lambda each: (KINDS.index(each.kind), order[each.name])))
+    """List the credentials on all nodes. An unreachable node gets a single entry with the error."""
+    entries = [credential for node in snapshot.nodes.values() for credential in _on(node, snapshot.taken)]
+    order = {entry.name: position for position, entry in reversed(list(enumerate(entries)))}
+    return tuple(sorted(entries, key=lambda entry: (KINDS.index(entry.kind), order[entry.name])))
 
 
-def first_to_expire(found: tuple[Credential, ...]) -> Credential | None:
-    ending = [each for each in found if each.days_left is not None]
-    return min(ending, key=lambda each: each.days_left or 0.0, default=None)
+def first_to_expire(entries: tuple[Credential, ...]) -> Credential | None:
+    expiring = [entry for entry in entries if entry.days_left is not None]
+    return min(expiring, key=lambda entry: entry.days_left or 0.0, default=None)
 
 
 def _on(node: NodeFacts, now: float) -> Iterator[Credential]:

@@ -1,4 +1,4 @@
-"""Judge a snapshot: findings, the registry of checks, and waiting for health."""
+"""Findings, the registry of checks, and waiting for a cluster to become healthy."""
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from cpkit.errors import CpkitError, Exit, Refused, Unreachable
 from cpkit.etcd.client import MemberStatus
+from cpkit.layout.remedies import Remedies
 from cpkit.snapshot.model import Host, NodeFacts, Snapshot
 from cpkit.waiting import PAUSE, wait_for
 
@@ -14,30 +15,30 @@ Level = Literal["ok", "warn", "fail", "unknown"]
 
 @dataclass(frozen=True)
 class Finding:
-    """One check's verdict on one node (or on the cluster, when `node` is empty), and what to do about it."""
+    """The result of one check for one node (or for the cluster, if `node` is empty), with a hint to fix it."""
 
     check: str
     node: str
     level: Level
     text: str
     hint: str = ""
-    about: str = ""  # the component or alarm on that node, where a check speaks of several
+    about: str = ""  # the component or alarm on that node, if the check covers several
 
     @property
     def blocks(self) -> bool:
-        """Whether it keeps a cluster from being called healthy: unknown is not healthy."""
+        """Whether the finding makes the cluster unhealthy. An unknown result does too."""
         return self.level in {"fail", "unknown"}
 
 
 Stage = Literal["before", "after"]
-# "node" is either of the two before, and "kubernetes" what has certificates: all but load balancers.
+# "node" means control-plane nodes and load balancers. "kubernetes" means control-plane nodes and workers.
 Scope = Literal["cluster", "control_plane", "load_balancer", "node", "kubernetes", "kubelet"]
 
 NODE_HINT = "Restore SSH access to the node, then try again."
 
 
-class Verdict(NamedTuple):  # thousands are made in a rolling change, and a tuple is made fastest
-    """What a rule says before it is tied to its check: a node's name is needed only by cluster-wide rules."""
+class Verdict(NamedTuple):  # a rolling change creates thousands, and tuples are the cheapest
+    """A finding without its check ID. Only cluster-wide rules need to set `node`."""
 
     level: Level
     text: str
@@ -46,20 +47,24 @@ class Verdict(NamedTuple):  # thousands are made in a rolling change, and a tupl
     about: str = ""
 
     def finding(self, check: str, node: str = "") -> Finding:
-        """What it says of the node that was asked, or else of the one that the rule names."""
+        """Return the finding for the node that was checked, or else for the node that the rule named."""
         return Finding(check, node or self.node, self.level, self.text, self.hint, self.about)
 
 
-class NodeSeen(NamedTuple):
-    """A node that answered, and the snapshot around it."""
+class NodeContext(NamedTuple):
+    """The input of a node check: a node that responded, and the whole snapshot."""
 
     node: NodeFacts
     host: Host
     snapshot: Snapshot
 
+    @property
+    def remedies(self) -> Remedies:
+        return self.snapshot.layout.remedies
 
-class MemberSeen(NamedTuple):
-    """An etcd member that answered, and the snapshot around it."""
+
+class MemberContext(NamedTuple):
+    """The input of a member check: an etcd member that responded, and the whole snapshot."""
 
     name: str
     status: MemberStatus
@@ -68,23 +73,23 @@ class MemberSeen(NamedTuple):
 
 T = TypeVar("T")
 ClusterRule = Callable[[Snapshot], Iterator[Verdict]]
-NodeRule = Callable[[NodeSeen], Iterator[Verdict]]
-MemberRule = Callable[[MemberSeen], Iterator[Verdict]]
+NodeRule = Callable[[NodeContext], Iterator[Verdict]]
+MemberRule = Callable[[MemberContext], Iterator[Verdict]]
 
 
 @dataclass(frozen=True)
 class Check:
-    """A named rule; its gates say when it may hold up a change."""
+    """A registered rule. `gates` are the stages at which it can block a change."""
 
     name: str
     scope: Scope
     gates: frozenset[Stage]
-    own: bool  # whether it is about what only clusters have that cpkit has installed
+    own: bool  # whether it applies only to cpkit-managed clusters
     run: Callable[[Snapshot, Container[str]], Iterator[Finding]]
     description: str  # the rule's docstring, for the reference page
 
 
-CHECKS: dict[str, Check] = {}  # filled by the decorators below while the rules are imported
+CHECKS: dict[str, Check] = {}  # the decorators below fill this at import time
 
 
 def check(name: str, *, gate: Iterable[Stage] = (), own: bool = False) -> Callable[[ClusterRule], ClusterRule]:
@@ -92,8 +97,8 @@ def check(name: str, *, gate: Iterable[Stage] = (), own: bool = False) -> Callab
 
     def register(rule: ClusterRule) -> ClusterRule:
         def run(snapshot: Snapshot, _nodes: Container[str]) -> Iterator[Finding]:
-            for said in rule(snapshot):
-                yield said.finding(name)
+            for verdict in rule(snapshot):
+                yield verdict.finding(name)
 
         CHECKS[name] = Check(name, "cluster", frozenset(gate), own, run, rule.__doc__ or "")
         return rule
@@ -104,7 +109,7 @@ def check(name: str, *, gate: Iterable[Stage] = (), own: bool = False) -> Callab
 def node_check(
     name: str, *, scope: Scope = "control_plane", gate: Iterable[Stage] = (), own: bool = False
 ) -> Callable[[NodeRule], NodeRule]:
-    """Register a rule about each node of a scope; a node that did not answer is unknown without asking the rule."""
+    """Register a rule for each node in a scope. An unreachable node is reported as unknown instead."""
 
     def register(rule: NodeRule) -> NodeRule:
         def run(snapshot: Snapshot, nodes: Container[str]) -> Iterator[Finding]:
@@ -114,8 +119,8 @@ def node_check(
                 if node.host is None:
                     yield unknown(f"not checked: {node.error}", node.hint or NODE_HINT).finding(name, node.name)
                     continue
-                for said in rule(NodeSeen(node, node.host, snapshot)):
-                    yield said.finding(name, node.name)
+                for verdict in rule(NodeContext(node, node.host, snapshot)):
+                    yield verdict.finding(name, node.name)
 
         CHECKS[name] = Check(name, scope, frozenset(gate), own, run, rule.__doc__ or "")
         return rule
@@ -124,7 +129,7 @@ def node_check(
 
 
 def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRule], MemberRule]:
-    """Register a rule about each etcd member; a member that did not answer is unknown without asking the rule."""
+    """Register a rule for each etcd member. An unreachable member is reported as unknown instead."""
 
     def register(rule: MemberRule) -> MemberRule:
         def run(snapshot: Snapshot, nodes: Container[str]) -> Iterator[Finding]:
@@ -135,8 +140,8 @@ def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRu
                 if status.error:
                     yield why_silent(snapshot, member).finding(name)
                     continue
-                for said in rule(MemberSeen(member, status, snapshot)):
-                    yield said.finding(name, member)
+                for verdict in rule(MemberContext(member, status, snapshot)):
+                    yield verdict.finding(name, member)
 
         CHECKS[name] = Check(name, "control_plane", frozenset(gate), False, run, rule.__doc__ or "")
         return rule
@@ -147,24 +152,23 @@ def member_check(name: str, *, gate: Iterable[Stage] = ()) -> Callable[[MemberRu
 def judge(
     snapshot: Snapshot, names: Iterable[str] | None = None, *, nodes: Container[str] | None = None
 ) -> tuple[Finding, ...]:
-    """Judge a snapshot by every check, or by those named; pure.
+    """Run all checks, or the named ones, on a snapshot. This is a pure function.
 
-    What is asked of one node after the other is asked of every node, or of `nodes`; what is asked of the cluster as a
-    whole is not narrowed.
+    `nodes` limits the node and member checks to those nodes. Cluster-wide checks always cover the whole cluster.
     """
-    asked = snapshot.names if nodes is None else nodes
-    wanted = [CHECKS[name] for name in (CHECKS if names is None else names)]
-    foreign = not snapshot.layout.managed
-    return tuple(found for each in wanted if not (each.own and foreign) for found in each.run(snapshot, asked))
+    nodes = snapshot.names if nodes is None else nodes
+    selected = (CHECKS[name] for name in (CHECKS if names is None else names))
+    applicable = (check for check in selected if snapshot.layout.managed or not check.own)
+    return tuple(finding for check in applicable for finding in check.run(snapshot, nodes))
 
 
 def gate_checks(stage: Stage) -> tuple[str, ...]:
-    """The checks that may hold up a change at this stage."""
+    """Return the IDs of the checks that can block a change at this stage."""
     return tuple(name for name, check in CHECKS.items() if stage in check.gates)
 
 
 def exit_code(findings: Iterable[Finding]) -> Exit:
-    """The exit code for findings: a failure beats an unknown, and a warning alone is healthy."""
+    """Return the exit code for findings. A failure outranks an unknown result, and warnings count as healthy."""
     levels = {finding.level for finding in findings}
     if "fail" in levels:
         return Exit.REFUSED
@@ -172,22 +176,22 @@ def exit_code(findings: Iterable[Finding]) -> Exit:
 
 
 def ok(text: str, *, node: str = "", about: str = "") -> Verdict:
-    """All is well."""
+    """Report that the check passed."""
     return Verdict("ok", text, node=node, about=about)
 
 
 def warn(text: str, hint: str, *, node: str = "", about: str = "") -> Verdict:
-    """It works, and should be looked at."""
+    """Report something that works but needs attention."""
     return Verdict("warn", text, hint, node, about)
 
 
 def fail(text: str, hint: str, *, node: str = "", about: str = "") -> Verdict:
-    """It does not work."""
+    """Report something that does not work."""
     return Verdict("fail", text, hint, node, about)
 
 
 def unknown(text: str, hint: str, *, node: str = "", about: str = "") -> Verdict:
-    """It could not be learnt, so it is not healthy."""
+    """Report that the state could not be read, which counts as unhealthy."""
     return Verdict("unknown", text, hint, node, about)
 
 
@@ -196,7 +200,7 @@ def etcd_hint(snapshot: Snapshot) -> str:
 
 
 def why_silent(snapshot: Snapshot, node: str, otherwise: str = "the member was not queried") -> Verdict:
-    """What is said of an etcd member that did not answer: why, in the same words whichever check asks."""
+    """Explain why an etcd member did not respond, in the same words for every check."""
     status = snapshot.etcd.statuses.get(node)
     why = status.error if status and status.error else otherwise
     machine = snapshot.machine_of(node)
@@ -206,7 +210,7 @@ def why_silent(snapshot: Snapshot, node: str, otherwise: str = "the member was n
 
 
 def most_common(values: Iterable[T]) -> T:
-    """The value that most have, the first of them on a tie."""
+    """Return the most frequent value, or the first of them on a tie."""
     listed = list(values)
     return max(listed, key=listed.count)
 
@@ -234,11 +238,11 @@ def wait_until_healthy(
     show: Callable[[str], None] = lambda _: None,
     pause: float = PAUSE,
 ) -> tuple[S, tuple[Finding, ...]]:
-    """Read until nothing blocks or the deadline has passed, and show what is waited for; the last reading, judged."""
+    """Poll until no finding blocks or the deadline passes. Return the last reading and its findings."""
 
-    def look() -> tuple[S, tuple[Finding, ...]]:
-        seen = collect()
-        return seen, tuple(judge(seen))
+    def read() -> tuple[S, tuple[Finding, ...]]:
+        reading = collect()
+        return reading, tuple(judge(reading))
 
     def healthy(judged: tuple[S, tuple[Finding, ...]]) -> bool:
         blocking = next((finding for finding in judged[1] if finding.blocks), None)
@@ -246,14 +250,14 @@ def wait_until_healthy(
             show(f"waiting: {blocking.node or 'cluster'}: {blocking.text}")
         return blocking is None
 
-    return wait_for(look, healthy, timeout=deadline, pause=pause)
+    return wait_for(read, healthy, timeout=deadline, pause=pause)
 
 
 def raise_blocking(
     findings: Iterable[Finding], problem: str, hint: str = "", *, failed: type[CpkitError] = Refused
 ) -> None:
-    """Raise the first finding that blocks, if there is one; Unreachable if nothing is known to have failed."""
-    blocking = sorted((each for each in findings if each.blocks), key=lambda each: each.level != "fail")
+    """Raise the first blocking finding, if any. The error is Unreachable if all of them are unknown."""
+    blocking = sorted((finding for finding in findings if finding.blocks), key=lambda finding: finding.level != "fail")
     if blocking:
         first, more = blocking[0], f" (and {len(blocking) - 1} more)" if len(blocking) > 1 else ""
         where = f"{first.node}: " if first.node else ""
@@ -266,7 +270,7 @@ URGENCY: tuple[Level, ...] = ("fail", "unknown", "warn", "ok")
 
 
 def group_findings(findings: Sequence[Finding]) -> list[list[Finding]]:
-    """Findings by urgency; what many checks say of one node, or one check of many nodes, is said once."""
+    """Sort findings by urgency, and group those that have the same text across checks or across nodes."""
     by_node: dict[tuple[str, ...], list[Finding]] = {}
     for finding in findings:
         by_node.setdefault((finding.level, finding.node, finding.text, finding.hint), []).append(finding)

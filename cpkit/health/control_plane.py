@@ -2,21 +2,24 @@
 
 from collections.abc import Callable, Iterator, Mapping
 
-from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, most_common, node_check, ok, unknown, warn
+from cpkit.health.checks import NODE_HINT, NodeContext, Verdict, check, fail, most_common, node_check, ok, unknown, warn
+from cpkit.layout.paths import ENCRYPTION, PKI
 from cpkit.layout.remedies import MOVE_DUPLICATE
-from cpkit.snapshot.model import Host, IssuerAnswer, Lease, Snapshot
+from cpkit.pki.authorities import AUTHORITIES
+from cpkit.snapshot.model import Component, Host, IssuerAnswer, Lease, Snapshot
 from cpkit.text import join
 
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-BUNDLES = ("/etc/kubernetes/pki/ca.crt", "/etc/kubernetes/pki/front-proxy-ca.crt", "/etc/kubernetes/pki/etcd/ca.crt")
 
 
 @node_check("api.ready", gate=("before", "after"))
-def ready(seen: NodeSeen) -> Iterator[Verdict]:
+def ready(context: NodeContext) -> Iterator[Verdict]:
     """Every API server reports that it is ready."""
-    probe, logs = seen.host.probes.get("readyz"), f"On the node: {seen.snapshot.layout.remedies.logs('kube-apiserver')}"
+    probe, logs = context.host.probes.get("readyz"), f"On the node: {context.remedies.logs('kube-apiserver')}"
     if probe is None:
-        yield unknown(f"API server readiness is unknown: {seen.host.missing.get('probes:readyz', 'not probed')}", logs)
+        yield unknown(
+            f"API server readiness is unknown: {context.host.missing.get('probes:readyz', 'not probed')}", logs
+        )
     elif probe.ok:
         yield ok(f"API server is ready, responded in {probe.seconds * 1000:.0f} ms")
     else:
@@ -41,7 +44,7 @@ def endpoint(snapshot: Snapshot) -> Iterator[Verdict]:
         balancer = "the load balancers" if snapshot.plan.load_balancers else "your load balancer"
         text = f"API endpoint {where} is unavailable: {probe.error or f'HTTP {probe.status}'}"
         yield fail(text, f"If the API servers are ready, check {balancer} and the route to {where}.")
-    yield from _not_led_back(snapshot, where)
+    yield from _endpoint_from_nodes(snapshot, where)
 
 
 HAIRPIN = (
@@ -50,12 +53,12 @@ HAIRPIN = (
 )
 
 
-def _not_led_back(snapshot: Snapshot, where: str) -> Iterator[Verdict]:
-    """Nodes whose own API server is ready, and whose kubelet does not always reach one through the endpoint."""
+def _endpoint_from_nodes(snapshot: Snapshot, where: str) -> Iterator[Verdict]:
+    """Report nodes whose own API server is ready, but whose requests through the endpoint sometimes fail."""
     hosts = {name: node.host.probes for name, node in snapshot.kubelets.items() if node.host}
     reached = [snapshot.endpoint, *(probes.get("endpoint") for probes in hosts.values())]
     if not any(probe and probe.ok for probe in reached):
-        return  # it is the endpoint that is down
+        return  # the endpoint itself is down, which is already reported
     for name, probes in hosts.items():
         own, through = probes.get("readyz"), probes.get("endpoint")
         if own and own.ok and through and not through.ok:
@@ -66,12 +69,13 @@ def _not_led_back(snapshot: Snapshot, where: str) -> Iterator[Verdict]:
 
 
 @node_check("api.version")
-def versions(seen: NodeSeen) -> Iterator[Verdict]:
+def versions(context: NodeContext) -> Iterator[Verdict]:
     """Every control-plane component runs the inventory's version, and would keep it after a restart."""
-    wanted, found = seen.snapshot.plan.kubernetes, seen.host.components
-    idle = [name for name in COMPONENTS if name not in found or not found[name].running]
-    odd = {name: found[name].running for name in COMPONENTS if name not in idle and found[name].running != wanted}
-    staged = [name for name in COMPONENTS if name in found and found[name].selected not in {found[name].running, ""}]
+    wanted = context.snapshot.plan.kubernetes
+    components = {name: context.host.components.get(name, Component()) for name in COMPONENTS}
+    idle = [name for name, state in components.items() if not state.running]
+    odd = {name: state.running for name, state in components.items() if state.running not in {wanted, ""}}
+    staged = [name for name, state in components.items() if state.selected not in {state.running, ""}]
     if idle:
         yield unknown(f"the version of {join(idle)} is unknown", "Start the component: only a running one reports it.")
     if odd:
@@ -87,28 +91,28 @@ def versions(seen: NodeSeen) -> Iterator[Verdict]:
 def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
     """No component emulates an older version, so no upgrade is waiting to be finalized."""
     wanted = snapshot.plan.emulates
-    acting: dict[str, list[str]] = {}
-    others, known = [], False
+    emulating: dict[str, list[str]] = {}
+    mismatched, known = [], False
     for name, node in snapshot.control_plane.items():
-        for component, found in (node.host.components if node.host else {}).items():
-            if component not in COMPONENTS or not found.running:
+        for component, state in (node.host.components if node.host else {}).items():
+            if component not in COMPONENTS or not state.running:
                 continue
             known = True
-            if found.emulates:
-                acting.setdefault(f"{found.running} emulates {found.emulates}", []).append(name)
-            if found.emulates != wanted or found.would_emulate != found.emulates:
-                others.append(f"{component} on {name}")
-    if acting:
-        told = join(f"{version} on {join(dict.fromkeys(nodes))}" for version, nodes in acting.items())
+            if state.emulates:
+                emulating.setdefault(f"{state.running} emulates {state.emulates}", []).append(name)
+            if state.emulates != wanted or state.would_emulate != state.emulates:
+                mismatched.append(f"{component} on {name}")
+    if emulating:
+        summary = join(f"{version} on {join(dict.fromkeys(nodes))}" for version, nodes in emulating.items())
         hint = "Finalize it: cpkit upgrade finalize. Or roll it back: cpkit upgrade rollback"
-        yield warn(f"the upgrade is not finalized: Kubernetes {told}", hint)
-    if others and (wanted or acting):
-        asked = f"cluster_emulated_version is {wanted or 'not set'}"
+        yield warn(f"the upgrade is not finalized: Kubernetes {summary}", hint)
+    if mismatched and (wanted or emulating):
+        setting = f"cluster_emulated_version is {wanted or 'not set'}"
         hint = "To finish an interrupted upgrade, run the same command again."
-        yield warn(f"{asked}, which does not match {join(others)}", hint)
+        yield warn(f"{setting}, which does not match {join(mismatched)}", hint)
     if not known:
         yield unknown("no component reported its emulated version", NODE_HINT)
-    elif not acting and not wanted:
+    elif not emulating and not wanted:
         yield ok("no component emulates an older version")
 
 
@@ -123,24 +127,24 @@ def flags(snapshot: Snapshot) -> Iterator[Verdict]:
 @check("api.trust")
 def trust(snapshot: Snapshot) -> Iterator[Verdict]:
     """All nodes trust the same CAs."""
-    yield from _alike(snapshot, _only(BUNDLES), "CA bundles", level=warn)
+    yield from _alike(snapshot, _only(AUTHORITIES), "CA bundles", level=warn)
 
 
 @check("api.encryption")
 def encryption(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers encrypt Secrets with the same configuration."""
-    read, hint = _only(("/etc/kubernetes/encryption.yaml",)), snapshot.layout.remedies.same_encryption
+    read, hint = _only((ENCRYPTION,)), snapshot.layout.remedies.same_encryption
     yield from _alike(snapshot, read, "encryption configurations", level=fail, hint=hint)
 
 
 @check("api.tokens")
 def tokens(snapshot: Snapshot) -> Iterator[Verdict]:
     """All API servers verify service account tokens with the same key."""
-    yield from _alike(snapshot, _only(("/etc/kubernetes/pki/sa.pub",)), "service account keys", level=fail)
+    yield from _alike(snapshot, _only((f"{PKI}/sa.pub",)), "service account keys", level=fail)
 
 
 def issuer_problems(node: str, answers: Mapping[str, IssuerAnswer]) -> Iterator[Verdict]:
-    """What keeps people from logging in at a node's API server; a failure where the inventory is wrong."""
+    """Report what keeps users from logging in at a node's API server. A wrong inventory setting is a failure."""
     for url, answer in sorted(answers.items()):
         text = f"OIDC issuer {url} {answer.problem}"
         if answer.wrong:
@@ -158,9 +162,9 @@ def issuers(snapshot: Snapshot) -> Iterator[Verdict]:
     if not answers:
         yield unknown("no control-plane node could query the OIDC issuers", NODE_HINT)
         return
-    found = [each._replace(level="warn") for name in answers for each in issuer_problems(name, answers[name])]
-    asked = sorted({url for each in answers.values() for url in each})
-    yield from found or [ok(f"reachable OIDC issuers: {join(asked)}" if asked else "no OIDC issuers were queried")]
+    problems = [verdict._replace(level="warn") for name in answers for verdict in issuer_problems(name, answers[name])]
+    urls = sorted({url for by_url in answers.values() for url in by_url})
+    yield from problems or [ok(f"reachable OIDC issuers: {join(urls)}" if urls else "no OIDC issuers were queried")]
 
 
 def _only(paths: tuple[str, ...]) -> Callable[[Host], Mapping[str, str]]:
@@ -175,21 +179,21 @@ def _alike(
     level: Callable[..., Verdict],
     hint: str = "",
 ) -> Iterator[Verdict]:
-    """Compare what each node shows to what most nodes show, naming the keys that differ and never their values."""
-    shown = {name: dict(read(node.host)) if node.host else {} for name, node in snapshot.control_plane.items()}
-    known = {name: values for name, values in shown.items() if values}
-    for name in (name for name in shown if name not in known):
+    """Compare each node's values with the majority's. Report the keys that differ, but never their values."""
+    by_node = {name: dict(read(node.host)) if node.host else {} for name, node in snapshot.control_plane.items()}
+    known = {name: values for name, values in by_node.items() if values}
+    for name in (name for name in by_node if name not in known):
         why = snapshot.nodes[name].error or f"the {what} could not be read"
         yield unknown(f"not checked: {why}", snapshot.nodes[name].hint or NODE_HINT, node=name)
     if not known:
         return
-    most = most_common(known.values())
+    majority = most_common(known.values())
     for name, values in known.items():
-        odd = sorted(key for key in most.keys() | values.keys() if most.get(key) != values.get(key))
-        if odd:
-            text = f"{what} differ between this node and the others: {join(odd)}"
+        differing = sorted(key for key in majority.keys() | values.keys() if majority.get(key) != values.get(key))
+        if differing:
+            text = f"{what} differ between this node and the others: {join(differing)}"
             yield level(text, hint or snapshot.layout.remedies.same_files, node=name)
-    if all(values == most for values in known.values()) and len(known) == len(shown):
+    if all(values == majority for values in known.values()) and len(known) == len(by_node):
         yield ok(f"{what} match on {join(known)}")
 
 
@@ -197,7 +201,7 @@ ELECTED = ("kube-controller-manager", "kube-scheduler")
 
 
 def leases(snapshot: Snapshot) -> dict[str, Lease]:
-    """The freshest view of each election that any node had."""
+    """Return the most recently renewed copy of each leader lease that any node read."""
     best: dict[str, Lease] = {}
     for node in snapshot.control_plane.values():
         for name, lease in (node.host.leases if node.host else {}).items():
@@ -207,7 +211,7 @@ def leases(snapshot: Snapshot) -> dict[str, Lease]:
 
 
 def holder(snapshot: Snapshot, lease: Lease) -> str:
-    """The node that holds an election: an identity is `hostname_uuid`."""
+    """Return the node that holds a lease. A holder's identity has the form `hostname_uuid`."""
     name = lease.holder.split("_", 1)[0]
     return name if name in snapshot.plan.control_plane else lease.holder
 
@@ -215,9 +219,9 @@ def holder(snapshot: Snapshot, lease: Lease) -> str:
 @check("controllers.lease")
 def elected(snapshot: Snapshot) -> Iterator[Verdict]:
     """One controller manager and one scheduler hold the leader lease and renew it on time."""
-    seen = leases(snapshot)
+    newest = leases(snapshot)
     for name in ELECTED:
-        lease = seen.get(name)
+        lease = newest.get(name)
         hint = f"On every node: {snapshot.layout.remedies.logs(name)}"
         if lease is None:
             yield unknown(f"{name}: no API server reported the leader lease", "See the api.ready check first.")
@@ -231,10 +235,10 @@ def elected(snapshot: Snapshot) -> Iterator[Verdict]:
 
 
 @node_check("controllers.healthy", gate=("after",))
-def healthy(seen: NodeSeen) -> Iterator[Verdict]:
+def healthy(context: NodeContext) -> Iterator[Verdict]:
     """Every controller manager and scheduler reports that it is healthy, including the standbys."""
     for name in ELECTED:
-        probe, logs = seen.host.probes.get(name), f"On the node: {seen.snapshot.layout.remedies.logs(name)}"
+        probe, logs = context.host.probes.get(name), f"On the node: {context.remedies.logs(name)}"
         if probe is None:
             yield unknown(f"{name} was not probed", logs, about=name)
         elif probe.ok:
@@ -245,20 +249,22 @@ def healthy(seen: NodeSeen) -> Iterator[Verdict]:
 
 
 @node_check("node.manifests")
-def manifests(seen: NodeSeen) -> Iterator[Verdict]:
+def manifests(context: NodeContext) -> Iterator[Verdict]:
     """Each control-plane static Pod has exactly one manifest. A duplicate blocks restores and upgrades."""
-    for path, component in seen.host.duplicate_manifests.items():
+    for path, component in context.host.duplicate_manifests.items():
         yield warn(f"{path} also defines the {component} Pod", MOVE_DUPLICATE, about=path)
-    if not seen.host.duplicate_manifests:
-        static = seen.snapshot.layout.static_pods
+    if not context.host.duplicate_manifests:
+        static = context.snapshot.layout.static_pods
         yield ok("no duplicate static Pod manifests" if static else "the control plane does not use static Pods")
 
 
 @node_check("controllers.signer")
-def signer(seen: NodeSeen) -> Iterator[Verdict]:
+def signer(context: NodeContext) -> Iterator[Verdict]:
     """The controller manager's signing key exists. Without it, the process exits when it becomes the leader."""
-    if not seen.host.missing_key:
+    if not context.host.missing_key:
         yield ok("no required signing key is missing")
         return
-    text = f"signing key {seen.host.missing_key} is missing: kube-controller-manager will exit if it becomes the leader"
-    yield warn(text, seen.snapshot.layout.remedies.signer)
+    text = (
+        f"signing key {context.host.missing_key} is missing: kube-controller-manager will exit if it becomes the leader"
+    )
+    yield warn(text, context.remedies.signer)

@@ -1,10 +1,10 @@
-"""Check etcd: members, storage and maintenance."""
+"""Check etcd's members, storage, and maintenance needs."""
 
 from collections.abc import Iterator
 
 from cpkit.etcd.client import LARGEST_HASHED, MemberRow, MemberStatus
 from cpkit.health.checks import (
-    MemberSeen,
+    MemberContext,
     Verdict,
     check,
     etcd_hint,
@@ -20,7 +20,7 @@ from cpkit.health.quorum import MOVED, State, leader, membership, warn_if_even
 from cpkit.snapshot.model import Snapshot
 from cpkit.text import join
 
-CATCH_UP = 1000  # log entries; more behind than this is not caught up
+CATCH_UP = 1000  # Raft log entries that a member may lag and still count as caught up
 NOTABLE_LAG = 100
 ALL_DOWN_HINT = "Bring the nodes back up. The other findings show why each member is not responding."
 
@@ -29,14 +29,14 @@ ALL_DOWN_HINT = "Bring the nodes back up. The other findings show why each membe
 def quorum(snapshot: Snapshot) -> Iterator[Verdict]:
     """A majority of all voters is healthy."""
     members = membership(snapshot)
-    asked = [status for status in snapshot.etcd.statuses.values() if not status.error]
+    responding = [status for status in snapshot.etcd.statuses.values() if not status.error]
     if members.has_quorum:
         full = len(members.healthy) == len(members.voters)
         hint = "Bring the missing members back before you make any other change."
         yield ok(members.words()) if full else warn(members.words(), hint)
-    elif not asked:
+    elif not responding:
         yield unknown("no etcd member is responding", ALL_DOWN_HINT)
-    elif any(not status.linearizable for status in asked):
+    elif any(not status.linearizable for status in responding):
         text = f"etcd accepts writes, but only {len(members.healthy)} of {len(members.voters)} voters are reachable"
         yield unknown(text, "Restore access to the other nodes. Until then, no node is safe to take down.")
     else:
@@ -85,7 +85,7 @@ def _judge_member(snapshot: Snapshot, name: str, row: MemberRow | None) -> Verdi
 
 
 def _silent(snapshot: Snapshot, name: str, why: str) -> Verdict:
-    """Tell a member that is down from one that only cpkit cannot reach: its peers' view decides."""
+    """Report an unresponsive member. Its peers' connections show whether it is down or only cpkit cannot reach it."""
     if url := snapshot.plan.external_etcd.get(name):
         level = fail if any(node.host for node in snapshot.control_plane.values()) else unknown
         return level(f"etcd at {url} is unreachable from the control plane: {why}", etcd_hint(snapshot), node=name)
@@ -128,9 +128,9 @@ def one_leader(snapshot: Snapshot) -> Iterator[Verdict]:
     if not chosen:
         yield fail("etcd has no leader", "A majority of voters must be able to reach each other on port 2380.")
         return
-    most = most_common(views.values())
+    majority = most_common(views.values())
     for name, view in views.items():
-        if view != most:
+        if view != majority:
             text = f"etcd reports {view or 'no member'} as the leader, but the other members report {chosen}"
             yield fail(text, f"Check that {name} can reach the other nodes on port 2380.", node=name)
     yield ok(f"{chosen} is the etcd leader")
@@ -150,7 +150,7 @@ def steady_term(snapshot: Snapshot) -> Iterator[Verdict]:
 
 
 @member_check("etcd.lag", gate=("before", "after"))
-def lag(member: MemberSeen) -> Iterator[Verdict]:
+def lag(member: MemberContext) -> Iterator[Verdict]:
     """Every member has caught up with the committed Raft log."""
     top = max(status.index for status in member.snapshot.etcd.statuses.values())
     behind = max(0, top - member.status.applied)
@@ -168,13 +168,13 @@ NEARLY_FULL, FULL = 0.80, 0.95  # of the quota
 
 
 def worth_defragmenting(status: MemberStatus, quota: int) -> bool:
-    """Whether a good part of the file is free pages, or only these keep it near its quota."""
+    """Whether much of the database file is free pages, or only free pages keep it near its quota."""
     free = status.db_size - status.db_in_use
     return free >= max(100 * MIB, 0.45 * status.db_size) or status.db_size >= FULL * quota > status.db_in_use
 
 
 @member_check("etcd.alarms", gate=("before", "after"))
-def alarms(member: MemberSeen) -> Iterator[Verdict]:
+def alarms(member: MemberContext) -> Iterator[Verdict]:
     """No member has raised an alarm."""
     hints = {
         "NOSPACE": "etcd is rejecting writes. To recover: cpkit etcd recover-space",
@@ -189,7 +189,7 @@ def alarms(member: MemberSeen) -> Iterator[Verdict]:
 
 
 @member_check("etcd.size")
-def size(member: MemberSeen) -> Iterator[Verdict]:
+def size(member: MemberContext) -> Iterator[Verdict]:
     """The database is well below its quota."""
     quota = member.status.quota or member.snapshot.plan.quota
     used, file = member.status.db_in_use / quota, member.status.db_size / quota
@@ -208,7 +208,7 @@ def size(member: MemberSeen) -> Iterator[Verdict]:
 
 
 @member_check("etcd.fragmentation")
-def fragmentation(member: MemberSeen) -> Iterator[Verdict]:
+def fragmentation(member: MemberContext) -> Iterator[Verdict]:
     """Most of the database file is in use."""
     status = member.status
     part = status.db_in_use / status.db_size if status.db_size else 1.0
@@ -229,8 +229,8 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
     for compacted in sorted({compacted for compacted, _ in hashes.values()}):
         # Hashes of different compaction points cover different keys and cannot be compared.
         group = {name: value for name, (at, value) in hashes.items() if at == compacted}
-        most = most_common(group.values())
-        for name in (name for name, value in group.items() if value != most):
+        majority = most_common(group.values())
+        for name in (name for name, value in group.items() if value != majority):
             text = f"etcd data differs from the other members at revision {snapshot.etcd.revision}"
             yield fail(
                 text,
@@ -240,7 +240,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
             )
     for name in silent:
         yield why_silent(snapshot, name, "the member returned no hash")
-    for name in late:  # as with large ones, etcd's own check must do, or a slow machine could never be upgraded
+    for name in late:  # only a warning, or a slow host could never be upgraded
         hint = "etcd runs its own comparison after each compaction. The host may be slow or busy: see node.fsync."
         yield warn("etcd data was not compared: hashing timed out", hint, node=name)
     if large:

@@ -1,8 +1,8 @@
-"""Check what runs Pods: kubelets, the container runtime, the Pod network and DNS."""
+"""Check the kubelets and their Node objects."""
 
 from collections.abc import Collection, Iterator
 
-from cpkit.health.checks import Finding, NodeSeen, Verdict, check, fail, judge, node_check, ok, unknown, warn
+from cpkit.health.checks import Finding, NodeContext, Verdict, check, fail, judge, node_check, ok, unknown, warn
 from cpkit.health.nodes import judge_units
 from cpkit.snapshot.model import KubeNode, Snapshot
 from cpkit.text import join
@@ -11,14 +11,14 @@ NOT_REGISTERED = "node is not registered with the API server"
 
 
 def kubelet_units(snapshot: Snapshot) -> tuple[str, ...]:
-    """The units that run Pods on every node with a kubelet."""
+    """Return the units that every node with a kubelet needs to run Pods."""
     return snapshot.layout.kubelet_units + snapshot.network.units
 
 
 @node_check("kubelet.units", scope="kubelet")
-def units(seen: NodeSeen) -> Iterator[Verdict]:
+def units(context: NodeContext) -> Iterator[Verdict]:
     """The kubelet, the container runtime, kube-proxy, and the CNI plugin are running."""
-    yield from judge_units(seen, kubelet_units(seen.snapshot))
+    yield from judge_units(context, kubelet_units(context.snapshot))
 
 
 @check("kubelet.ready")
@@ -58,7 +58,7 @@ def _ready(snapshot: Snapshot, name: str, node: KubeNode | None) -> Verdict:
 
 
 def misregistered(snapshot: Snapshot, name: str) -> str:
-    """Why a kubelet that runs has to register again, as after its Node was deleted or restored; empty if it has not."""
+    """Return why a running kubelet must register again, such as a deleted or restored Node object, or ""."""
     host, nodes = snapshot.nodes[name].host, snapshot.kube_nodes
     if nodes is None or host is None or "kubelet" not in host.units or not host.units["kubelet"].running:
         return ""
@@ -81,10 +81,10 @@ def versions(snapshot: Snapshot) -> Iterator[Verdict]:
     if nodes is None:
         yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
-    odd = {name: node.version for name, node in nodes.items() if node.version != wanted}
-    for name, version in odd.items():
+    differing = {name: node.version for name, node in nodes.items() if node.version != wanted}
+    for name, version in differing.items():
         yield warn(f"running kubelet {version}; the inventory specifies {wanted}", "Finish the upgrade.", node=name)
-    if not odd:
+    if not differing:
         yield ok(f"Kubernetes {wanted}")
 
 
@@ -109,6 +109,6 @@ def schedulable(snapshot: Snapshot) -> Iterator[Verdict]:
 
 
 def unready_nodes(snapshot: Snapshot, names: Collection[str]) -> list[Finding]:
-    """What keeps these Nodes from running Pods."""
-    found = judge(snapshot, ("kubelet.units", "kubelet.ready"), nodes=names)
-    return [each for each in found if each.node in names and each.blocks]
+    """Return the findings that keep these nodes from running Pods."""
+    findings = judge(snapshot, ("kubelet.units", "kubelet.ready"), nodes=names)
+    return [finding for finding in findings if finding.node in names and finding.blocks]

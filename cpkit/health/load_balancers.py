@@ -1,17 +1,18 @@
-"""Check load balancers and the endpoint's address."""
+"""Check the load balancers and the virtual IP (VIP)."""
 
 from collections.abc import Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, Verdict, check, fail, ok, unknown, warn
+from cpkit.layout.paths import BALANCER_CA, PKI
 from cpkit.snapshot.model import NodeFacts, Server, Snapshot
 from cpkit.text import join
 
-CA, HAPROXY_CA = "/etc/kubernetes/pki/ca.crt", "/etc/haproxy/kubernetes-ca.crt"
+CA = f"{PKI}/ca.crt"
 HAPROXY = "On the load balancer: systemctl status haproxy, journalctl -u haproxy"
 
 
 def vip_holders(snapshot: Snapshot) -> tuple[str, ...]:
-    """The balancers that carry the endpoint's address."""
+    """Return the load balancers that hold the VIP."""
     return tuple(
         name
         for name, node in snapshot.load_balancers.items()
@@ -30,13 +31,13 @@ def backends(snapshot: Snapshot) -> Iterator[Verdict]:
             yield fail(node.host.missing.get("servers", "HAProxy reports no backend servers"), HAPROXY, node=name)
         else:
             views[name] = node.host.servers
-    # One that sees no API server at all is cut off itself, if others see some.
-    seeing = {name: servers for name, servers in views.items() if any(map(_up, servers.values()))}
-    for name in views.keys() - seeing.keys() if seeing else ():
+    # If only some load balancers reach no API server, the problem is theirs.
+    connected = {name: servers for name, servers in views.items() if any(map(_up, servers.values()))}
+    for name in views.keys() - connected.keys() if connected else ():
         hint = "Check the route from this load balancer to port 6443 on the control-plane nodes."
         yield fail("HAProxy reports all API servers down", hint, node=name)
     for target in snapshot.plan.control_plane if views else ():
-        yield _seen_by(seeing or views, target)
+        yield _seen_by(connected or views, target)
 
 
 def _up(server: Server) -> bool:
@@ -44,8 +45,8 @@ def _up(server: Server) -> bool:
 
 
 def _bundle(node: NodeFacts, path: str) -> set[str]:
-    """The CAs in a file, whatever their order, which turns while one replaces another."""
-    return {each.fingerprint for each in node.certificates if each.path == path and not each.error}
+    """Return the fingerprints of the CAs in a file. Their order is ignored, because it changes during a rotation."""
+    return {cert.fingerprint for cert in node.certificates if cert.path == path and not cert.error}
 
 
 def _seen_by(views: Mapping[str, Mapping[str, Server]], node: str) -> Verdict:
@@ -75,12 +76,12 @@ def trust(snapshot: Snapshot) -> Iterator[Verdict]:
     authorities = {node.host.files.get(CA, "") for node in snapshot.control_plane.values() if node.host} - {""}
     bundles = [bundle for node in snapshot.control_plane.values() if (bundle := _bundle(node, CA))]
     for name, node in snapshot.load_balancers.items():
-        held = node.host.files.get(HAPROXY_CA, "") if node.host else ""
-        if not held or not authorities:
+        digest = node.host.files.get(BALANCER_CA, "") if node.host else ""
+        if not digest or not authorities:
             yield unknown(
                 f"not checked: {node.error or 'the CA file could not be read'}", node.hint or NODE_HINT, node=name
             )
-        elif held in authorities or _bundle(node, HAPROXY_CA) in bundles:
+        elif digest in authorities or _bundle(node, BALANCER_CA) in bundles:
             yield ok("HAProxy trusts the cluster CA", node=name)
         else:
             text = "HAProxy verifies the API servers against a CA other than the cluster CA"

@@ -1,4 +1,4 @@
-"""Judge whether a member may be defragmented, compacted or made leader."""
+"""Decide whether an etcd member can be defragmented, compacted, or made the leader."""
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from cpkit.health.gate import gate_after, gate_before
 from cpkit.health.quorum import State, leader, membership
 from cpkit.snapshot.model import Snapshot
 
-SLACK, SPARE = 1.25, 32 * MIB  # a copy's pages are not as full as they could be, and it grows in steps
+SLACK, SPARE = 1.25, 32 * MIB  # the copy's pages are not completely full, and the file grows in steps
 ETCD_CHECKS = ("etcd.quorum", "etcd.members", "etcd.leader", "etcd.lag", "etcd.hash", "etcd.alarms")
 
 
@@ -38,7 +38,7 @@ def _a_member(snapshot: Snapshot) -> str:
 
 
 def leader_last(snapshot: Snapshot, names: Collection[str]) -> tuple[str, ...]:
-    """Sort members for a change of one after the other: learners first, the leader last."""
+    """Order members for a rolling change: learners first, the leader last."""
     leads = leader(snapshot)
 
     def rank(name: str) -> tuple[bool, bool, str]:
@@ -50,7 +50,7 @@ def leader_last(snapshot: Snapshot, names: Collection[str]) -> tuple[str, ...]:
 def _candidate(snapshot: Snapshot, name: str, *, force: bool) -> Candidate:
     status = snapshot.etcd.status(name)
     if status.error:
-        # It stays wanted: unknown is not healthy, and the gate refuses it.
+        # Keep it in the plan, so that the gate refuses the run instead of skipping the member.
         return Candidate(name, 0, 0, wanted=True, reason=f"unreachable: {status.error}")
     size, in_use = status.db_size, status.db_in_use
     part, free = (in_use / size if size else 1.0), max(0, size - in_use)
@@ -62,7 +62,7 @@ def _candidate(snapshot: Snapshot, name: str, *, force: bool) -> Candidate:
 
 
 def room(snapshot: Snapshot, node: str) -> Finding:
-    """Judge whether the node's disk has room: a defragmentation writes a copy before it deletes the old file."""
+    """Check the node's free disk space. Defragmentation writes a copy before it deletes the old file."""
     if snapshot.plan.external_etcd:
         return Finding("etcd.disk", node, "warn", "cannot check disk space on an external etcd member", "On it: df")
     status, host = snapshot.etcd.status(node), snapshot.nodes[node].host
@@ -78,10 +78,10 @@ def room(snapshot: Snapshot, node: str) -> Finding:
 
 
 def obstacles(snapshot: Snapshot, node: str, *, nospace: bool = False) -> tuple[Finding, ...]:
-    """Find what prevents a member from going down now.
+    """Return the findings that prevent a member from being stopped now.
 
-    With an alarm NOSPACE everything that writes is unhealthy: then etcd alone is judged, without that alarm. The quorum
-    floor is never lowered.
+    During a NOSPACE alarm, every component that writes is unhealthy. With `nospace`, only etcd is checked, and that
+    alarm is ignored. Quorum is always required.
     """
     findings = _nospace_before(snapshot, node) if nospace else gate_before(snapshot, node)
     return tuple(finding for finding in (*findings, room(snapshot, node)) if finding.blocks)
@@ -98,25 +98,25 @@ def _nospace_before(snapshot: Snapshot, node: str) -> tuple[Finding, ...]:
 
 
 def why_not_back(snapshot: Snapshot, node: str, *, nospace: bool = False) -> tuple[Finding, ...]:
-    """Find what shows that a member is not back yet."""
+    """Return the findings that show that a member has not recovered yet."""
     if not nospace:
         return tuple(finding for finding in gate_after(snapshot, node) if finding.blocks)
-    found = judge(snapshot, ETCD_CHECKS)
-    return tuple(each for each in _but_nospace(found) if each.blocks and each.node in {"", node})
+    findings = judge(snapshot, ETCD_CHECKS)
+    return tuple(finding for finding in _but_nospace(findings) if finding.blocks and finding.node in {"", node})
 
 
 def _but_nospace(findings: Iterable[Finding]) -> tuple[Finding, ...]:
-    return tuple(each for each in findings if each.about != "NOSPACE")
+    return tuple(finding for finding in findings if finding.about != "NOSPACE")
 
 
 def members_at_quota(snapshot: Snapshot) -> tuple[str, ...]:
-    """List the members whose database has reached its quota, or nearly."""
+    """List the members whose database is at or near its quota."""
     quotas = {name: status.quota or snapshot.plan.quota for name, status in snapshot.etcd.statuses.items()}
     return tuple(name for name, status in snapshot.etcd.statuses.items() if status.db_size >= FULL * quotas[name])
 
 
 def refuse_as_leader(snapshot: Snapshot, node: str) -> None:
-    """Raise unless the member can lead: a voting member that answers and has caught up."""
+    """Raise unless the member can become the leader. It must be a reachable voter that has caught up."""
     require_known([node], snapshot.plan.members, _a_member(snapshot))
     members = membership(snapshot)
     if not members.leader:
@@ -140,19 +140,19 @@ def refuse_as_leader(snapshot: Snapshot, node: str) -> None:
 
 
 def next_leader(snapshot: Snapshot, leaving: str) -> str:
-    """Choose the new leader when a member is to go down; empty when none can lead."""
+    """Choose the member that takes over leadership from `leaving`, or return "" if none can."""
     healthy = [member.name for member in membership(snapshot).healthy if member.name != leaving]
     statuses = {name: snapshot.etcd.statuses[name] for name in healthy if name in snapshot.etcd.statuses}
-    able = [name for name, status in statuses.items() if _behind(snapshot, status) <= CATCH_UP]
-    return min(able, key=lambda name: (_behind(snapshot, statuses[name]), name), default="")
+    eligible = [name for name, status in statuses.items() if _behind(snapshot, status) <= CATCH_UP]
+    return min(eligible, key=lambda name: (_behind(snapshot, statuses[name]), name), default="")
 
 
 def _behind(snapshot: Snapshot, status: MemberStatus) -> int:
-    return max(0, max(each.index for each in snapshot.etcd.statuses.values()) - status.applied)
+    return max(0, max(other.index for other in snapshot.etcd.statuses.values()) - status.applied)
 
 
 def compaction(snapshot: Snapshot, *, revision: int | None, keep: int) -> int:
-    """Return the revision to compact at: the one named, or all but the newest `keep`; 0 if that is done."""
+    """Return the revision to compact at: `revision`, or else the newest minus `keep`. 0 means already done."""
     current = max((status.revision for status in snapshot.etcd.statuses.values()), default=0)
     compacted = max((status.compacted for status in snapshot.etcd.statuses.values()), default=0)
     wanted = current - keep if revision is None else revision

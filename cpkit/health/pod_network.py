@@ -1,14 +1,14 @@
-"""Check what leads packets to Pods and Services on every machine, and the DNS that Pods use."""
+"""Check Pod and Service networking on every node, and the cluster DNS."""
 
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
-from cpkit.health.checks import NODE_HINT, NodeSeen, Verdict, check, fail, node_check, ok, unknown, warn
+from cpkit.health.checks import NODE_HINT, NodeContext, Verdict, check, fail, node_check, ok, unknown, warn
 from cpkit.layout.paths import GUARD_UNIT, POLICY_UNIT
 from cpkit.snapshot.model import DroppedForwards, Host, Snapshot
 from cpkit.text import join
 
-FULL_WARN, FULL_FAIL = 0.8, 0.95  # of the table of connections
+FULL_WARN, FULL_FAIL = 0.8, 0.95  # used fraction of the conntrack table
 POLICY_STALLED = 30.0  # seconds without a heartbeat; systemd restarts the controller after 60
 DNS_HINT = "See: kubectl --namespace kube-system get pods --selector k8s-app=kube-dns"
 ALLOW = {
@@ -20,15 +20,15 @@ ALLOW = {
 
 
 def dropped_pods(pods: str, dropped: Iterable[DroppedForwards]) -> Iterator[tuple[str, str]]:
-    """What drops the packets of Pods, and what to do. Rules of flannel cannot outvote a drop in another table."""
-    for each in dropped:
-        if not any(_concerns(IPv4Network(pods), name) for name in each.passed):
-            text = f"firewall chain {each.chain} drops Pod traffic ({each.rule})"
-            yield text, f"On the node: {ALLOW[each.tool].format(pods=pods)}."
+    """Yield the text and hint for each chain that drops Pod traffic. Rules in other tables cannot override it."""
+    for drop in dropped:
+        if not any(_concerns(IPv4Network(pods), name) for name in drop.passed):
+            text = f"firewall chain {drop.chain} drops Pod traffic ({drop.rule})"
+            yield text, f"On the node: {ALLOW[drop.tool].format(pods=pods)}."
 
 
 def _concerns(pods: IPv4Network, name: str) -> bool:
-    """Whether a rule that names this network or interface is about Pods."""
+    """Whether a firewall rule for this network or interface applies to Pods."""
     try:
         return pods.overlaps(IPv4Network(name, strict=False))
     except ValueError:
@@ -36,32 +36,32 @@ def _concerns(pods: IPv4Network, name: str) -> bool:
 
 
 @node_check("node.forwarding", scope="kubelet")
-def forwarding(seen: NodeSeen) -> Iterator[Verdict]:
+def forwarding(context: NodeContext) -> Iterator[Verdict]:
     """IP forwarding is enabled, and the host firewall does not drop Pod traffic."""
-    if seen.host.forwarding is None:
-        yield unknown(f"cannot check IP forwarding: {seen.host.missing.get('forwarding', 'not read')}", "Try again.")
-    elif seen.host.forwarding:
-        pods = seen.snapshot.plan.pods
-        dropped = [*dropped_pods(pods, seen.host.dropped_forwards)] if seen.snapshot.network.managed else []
+    if context.host.forwarding is None:
+        yield unknown(f"cannot check IP forwarding: {context.host.missing.get('forwarding', 'not read')}", "Try again.")
+    elif context.host.forwarding:
+        pods = context.snapshot.plan.pods
+        dropped = [*dropped_pods(pods, context.host.dropped_forwards)] if context.snapshot.network.managed else []
         yield from (fail(*problem) for problem in dropped)
         if not dropped:
             yield ok("Pod traffic is forwarded")
     else:
         hint = (
-            f"{seen.snapshot.layout.remedies.forwarding} To find what turned it off, run on the node: "
+            f"{context.remedies.forwarding} To find what turned it off, run on the node: "
             "grep -rs forward /etc/sysctl.conf /etc/sysctl.d /etc/ufw/sysctl.conf"
         )
         yield fail("net.ipv4.ip_forward is 0, so Pods on this node cannot reach other nodes and DNS may fail", hint)
 
 
 @node_check("node.routes", scope="kubelet", own=True)
-def routes(seen: NodeSeen) -> Iterator[Verdict]:
+def routes(context: NodeContext) -> Iterator[Verdict]:
     """The nftables rules and routes for Services and for Pods on other nodes are in place."""
-    if why := seen.host.missing.get("overruled"):
+    if why := context.host.missing.get("overruled"):
         yield unknown(f"cannot check the Pod and Service routes: {why}", "Try again.")
-    elif lost := seen.host.overruled:
+    elif lost := context.host.overruled:
         text = f"rules or routes written by {join(lost)} were deleted, for example by `nft flush ruleset`"
-        hint = f"On {seen.node.name}: systemctl restart {' '.join(lost)}. To automate this: cpkit reconfigure"
+        hint = f"On {context.node.name}: systemctl restart {' '.join(lost)}. To automate this: cpkit reconfigure"
         yield fail(f"{text}: Services or Pods are unreachable from this node", hint)
     else:
         yield ok("rules and routes for Services and Pods are in place")
@@ -74,9 +74,9 @@ def policies(snapshot: Snapshot) -> Iterator[Verdict]:
     if hosts and not any(hosts.values()):
         yield unknown("no node responded", NODE_HINT)
         return
-    read = {name: host for name, host in hosts.items() if host and host.units}
-    found = [each for name, host in read.items() for each in _policies(name, host, wanted=wanted)]
-    yield from found or [
+    reporting = {name: host for name, host in hosts.items() if host and host.units}
+    problems = [problem for name, host in reporting.items() for problem in _policies(name, host, wanted=wanted)]
+    yield from problems or [
         ok("NetworkPolicies are enforced" if wanted else "cpkit's NetworkPolicy controller is disabled")
     ]
 
@@ -132,11 +132,11 @@ def _pod_guard(name: str, host: Host) -> Iterator[Verdict]:
 
 
 @node_check("node.connections", scope="kubelet")
-def connections(seen: NodeSeen) -> Iterator[Verdict]:
+def connections(context: NodeContext) -> Iterator[Verdict]:
     """The conntrack table has room. When it is full, the kernel drops new connections at random."""
-    count, most = seen.host.connections
-    full = count / most if most else 0.0
-    text = f"conntrack table has {count:,} of {most:,} entries in use" if most else "conntrack is not in use"
+    count, limit = context.host.connections
+    full = count / limit if limit else 0.0
+    text = f"conntrack table has {count:,} of {limit:,} entries in use" if limit else "conntrack is not in use"
     hint = (
         "Raise net.netfilter.nf_conntrack_max. kube-proxy sets it at startup from conntrack.maxPerCore in its "
         "configuration."
@@ -148,9 +148,9 @@ def connections(seen: NodeSeen) -> Iterator[Verdict]:
 
 
 @node_check("dns.upstream", scope="kubelet")
-def upstream(seen: NodeSeen) -> Iterator[Verdict]:
+def upstream(context: NodeContext) -> Iterator[Verdict]:
     """The kubelet's `resolvConf` file lists a DNS server that Pods can reach."""
-    if why := seen.host.pods_lack_dns:
+    if why := context.host.pods_lack_dns:
         hint = (
             "List the upstream DNS servers in that file. Then, if CoreDNS runs on this node: "
             "kubectl --namespace kube-system rollout restart deployment coredns"
@@ -161,15 +161,15 @@ def upstream(seen: NodeSeen) -> Iterator[Verdict]:
 
 
 @node_check("dns.answers", scope="kubelet")
-def dns(seen: NodeSeen) -> Iterator[Verdict]:
+def dns(context: NodeContext) -> Iterator[Verdict]:
     """A DNS query to CoreDNS succeeds from every node."""
-    if seen.host.dns is None:
-        yield unknown(f"cannot check cluster DNS: {seen.host.missing.get('dns', 'no query was sent')}", DNS_HINT)
-    elif seen.host.dns:
-        network, hint = seen.snapshot.network, DNS_HINT
+    if context.host.dns is None:
+        yield unknown(f"cannot check cluster DNS: {context.host.missing.get('dns', 'no query was sent')}", DNS_HINT)
+    elif context.host.dns:
+        network, hint = context.snapshot.network, DNS_HINT
         verdict = warn if network.installed_later else fail
         if overlay := network.overlay:
             hint += f"\n  If CoreDNS is running, check that UDP port {overlay.udp_port} is open between the nodes."
-        yield verdict(f"DNS query to CoreDNS failed: {seen.host.dns}", hint)
+        yield verdict(f"DNS query to CoreDNS failed: {context.host.dns}", hint)
     else:
         yield ok("DNS query to CoreDNS succeeded")

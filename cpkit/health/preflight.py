@@ -1,4 +1,4 @@
-"""Check machines before a bootstrap."""
+"""Check hosts before a bootstrap."""
 
 import re
 from collections import Counter, defaultdict
@@ -29,7 +29,7 @@ Verdicts = Iterator[Verdict]
 
 
 def readable(snapshot: PreflightSnapshot, role: str = "") -> Iterator[tuple[NodeState, MachineFacts]]:
-    """The nodes whose facts are known, of one role or of all. The others have a finding that says why not."""
+    """Yield the hosts whose facts were collected, optionally of one role. The access checks report the others."""
     for state in snapshot.nodes:
         if state.facts and role in ("", state.node.role):
             yield state, state.facts
@@ -39,7 +39,7 @@ def size(count: float) -> str:
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
-# The steps on the way into a node, in order: a problem with one means that those before it went well.
+# The steps to access a host, in order. If one fails, all earlier ones have succeeded.
 STEPS = {
     "ssh.reach": "SSH port is open",
     "ssh.host-key": "host key matches",
@@ -49,7 +49,7 @@ STEPS = {
     "sudo": "sudo works or is not used",
     "facts": "host facts collected",
 }
-_DEFINITE = ("python3", "become-password", "sudo")  # a node that refuses fails; one that does not answer is unknown
+_DEFINITE = ("python3", "become-password", "sudo")  # problems here are failures; in other steps they are unknown
 
 
 def access(step: str) -> Callable[[PreflightSnapshot], Verdicts]:
@@ -68,15 +68,16 @@ def access(step: str) -> Callable[[PreflightSnapshot], Verdicts]:
 
 GB = 10**9
 SLOW_FSYNC_MS = 10
-# A machine sold with 2 GB shows less: firmware and the kernel keep some for themselves.
+# A 2 GB host reports less, because the firmware and the kernel reserve some memory.
 ENOUGH_MEMORY, LEAST_MEMORY = 1.7 * GB, 0.85 * GB
 OLDEST = {"debian": 12.0, "ubuntu": 22.04}
 OLDEST_RHEL = 9.0
 OLDEST_SYSTEMD = 249  # Ubuntu 22.04's
-GENERATED = "10-containerd-net.conflist"  # by containerd, from the template that role containerd installs
-# What each disk needs: warn below the first, fail below the second.
+GENERATED = "10-containerd-net.conflist"  # containerd generates it from the template that cpkit installs
+# Free space per file system: warn below the first value, and fail below the second.
 ROOM = {"etcd": (2 * GB, GB), "binaries": (2 * GB, GB), "state": (2 * GB, GB), "packages": (GB, GB // 5)}
 FEW_INODES = 1000
+NETWORK_MODULES = {module for network in NETWORKS.values() for module in network.kernel_modules}
 PACKAGE_OF = {"systemctl": "systemd", "ip": "iproute2"}
 
 
@@ -85,7 +86,7 @@ def _supported(facts: MachineFacts, role: str) -> tuple[Level, str]:
     title = f"{facts.os.get('PRETTY_NAME', name or 'an unknown system')}, {facts.machine}"
     number = re.match(r"\d+(\.\d+)?", facts.os.get("VERSION_ID", ""))
     version = float(number.group()) if number else None
-    if role != "load_balancer" and facts.machine not in ARCHITECTURES:  # balancers get no binaries
+    if role != "load_balancer" and facts.machine not in ARCHITECTURES:  # load balancers get no binaries
         return "fail", f"{title}: no binaries for this CPU architecture"
     if name in OLDEST:
         if version is None:
@@ -189,13 +190,13 @@ def units_tools(snapshot: PreflightSnapshot) -> Verdicts:
         for tool in missing:
             package = PACKAGE_OF[tool]
             yield fail(f"{tool} is missing", f"Install it: `apt-get install {package}`.", node=state.name)
-        for package, found in facts.packages.items():
-            if found in ("missing", "unknown"):
+        for package, status in facts.packages.items():
+            if status in ("missing", "unknown"):
                 text = f"{package} is not installed, and the package manager cannot find it"
                 hint = f"cpkit will refresh the package index. If that does not help, install {package} manually."
                 yield warn(text, hint, node=state.name)
         if not missing and not {"missing", "unknown"} & {*facts.packages.values()}:
-            detail = ", ".join(f"{package} {found}" for package, found in facts.packages.items())
+            detail = ", ".join(f"{package} {status}" for package, status in facts.packages.items())
             yield ok(detail or "all required packages are installed", node=state.name)
 
 
@@ -203,8 +204,8 @@ def kubelet_host(snapshot: PreflightSnapshot) -> Verdicts:
     """The host's swap, cgroup version, kernel modules, and MTU are suitable for the kubelet and Pod networking."""
     for state, facts in readable(snapshot):
         if state.node.role != "load_balancer":
-            found = [fail(*problem, node=state.name) for problem in _kubelet_problems(snapshot, state, facts)]
-            yield from found or [ok("the kubelet can start", node=state.name)]
+            problems = [fail(*problem, node=state.name) for problem in _kubelet_problems(snapshot, state, facts)]
+            yield from problems or [ok("the kubelet can start", node=state.name)]
 
 
 def container_runtime(snapshot: PreflightSnapshot) -> Verdicts:
@@ -212,19 +213,21 @@ def container_runtime(snapshot: PreflightSnapshot) -> Verdicts:
     spec = snapshot.cluster.spec
     for state, facts in readable(snapshot):
         if state.node.role != "load_balancer":
-            found = [*other_provider(facts.runtime, own=spec.own_runtime)]
-            found += () if spec.own_runtime else too_old(containerd_version(facts.containerd), spec.kubernetes)
-            whose = "cpkit-managed containerd" if spec.own_runtime else f"system containerd {facts.containerd}".strip()
-            yield from (each._replace(node=state.name) for each in found or [ok(whose)])
+            problems = [*other_provider(facts.runtime, own=spec.own_runtime)]
+            problems += () if spec.own_runtime else too_old(containerd_version(facts.containerd), spec.kubernetes)
+            provider = (
+                "cpkit-managed containerd" if spec.own_runtime else f"system containerd {facts.containerd}".strip()
+            )
+            yield from (verdict._replace(node=state.name) for verdict in problems or [ok(provider)])
 
 
 def issuers_answer(snapshot: PreflightSnapshot) -> Verdicts:
     """The control-plane nodes can reach and verify the OIDC issuers in the inventory."""
     for state, facts in readable(snapshot, "control_plane"):
-        found = [*issuer_problems(state.name, facts.issuers)]
+        problems = [*issuer_problems(state.name, facts.issuers)]
         issuers = join(sorted(facts.issuers))
         text = f"reachable OIDC issuers: {issuers}" if issuers else "no OIDC issuers were queried"
-        yield from found or [ok(text, node=state.name)]
+        yield from problems or [ok(text, node=state.name)]
 
 
 def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: MachineFacts) -> Iterator[tuple[str, str]]:
@@ -235,9 +238,7 @@ def _kubelet_problems(snapshot: PreflightSnapshot, state: NodeState, facts: Mach
     if not facts.unified_cgroups and spec.kubelet_config.get("failCgroupV1", True):
         hint = "Boot with systemd.unified_cgroup_hierarchy=1. Or allow it: kubelet_config: {failCgroupV1: false}"
         yield "the host uses cgroup v1, which prevents the kubelet from starting", hint
-    unneeded = {name for network in NETWORKS.values() for name in network.kernel_modules} - {
-        *spec.network.kernel_modules
-    }
+    unneeded = NETWORK_MODULES.difference(spec.network.kernel_modules)
     if missing := sorted({*facts.missing_modules} - unneeded):
         hint = "Install the modules (on Ubuntu, from linux-modules-extra-…), or boot a different kernel."
         yield f"missing kernel modules: {join(missing)}", hint
@@ -266,8 +267,8 @@ def dns_upstream(snapshot: PreflightSnapshot) -> Verdicts:
     for state, facts in readable(snapshot):
         if state.node.role == "load_balancer":
             continue
-        found = [] if "resolvConf" in snapshot.cluster.spec.kubelet_config else [*_dns_problems(state, facts)]
-        yield from found or [ok("Pods can use the host's DNS servers", node=state.name)]
+        problems = [] if "resolvConf" in snapshot.cluster.spec.kubelet_config else [*_dns_problems(state, facts)]
+        yield from problems or [ok("Pods can use the host's DNS servers", node=state.name)]
 
 
 def _dns_problems(state: NodeState, facts: MachineFacts) -> Verdicts:
@@ -275,7 +276,7 @@ def _dns_problems(state: NodeState, facts: MachineFacts) -> Verdicts:
         control_plane = state.node.role == "control_plane"
         then = "CoreDNS would forward to itself" if control_plane else "Pods that bypass CoreDNS would have no DNS"
         text = f"the host's only DNS server is loopback address {facts.loopback_dns}, which Pods cannot reach: {then}"
-        # A control plane that exists may run without kubelets, and so without the cluster's DNS.
+        # An existing control plane may run without kubelets, and therefore without CoreDNS.
         verdict = fail if control_plane and not facts.marker_name else warn
         yield verdict(text, DNS_FILE.format(what="the upstream DNS servers"), node=state.name)
     for domain in facts.wildcards:
@@ -293,7 +294,7 @@ def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
             continue
         dropped = [*dropped_pods(str(spec.cluster_pod_cidr), facts.dropped_forwards)]
         for problem in dropped:
-            # A control plane that exists may run without Pods.
+            # An existing control plane may run without Pods.
             verdict = warn if facts.marker_name else fail
             yield verdict(*problem, node=state.name)
         if not dropped:
@@ -303,15 +304,15 @@ def pods_forwarded(snapshot: PreflightSnapshot) -> Verdicts:
 def etcd_fsync(snapshot: PreflightSnapshot) -> Verdicts:
     """The 99th percentile of fsync latency on etcd's disk is at most 10 ms."""
     for state in snapshot.nodes:
-        found = state.measured.fsync if state.measured else None
-        if not found:
+        fsync = state.measured.fsync if state.measured else None
+        if not fsync:
             continue
-        if found.error or not found.count:
-            text = f"cannot write to {found.path}: {found.error or 'no write finished in time'}"
+        if fsync.error or not fsync.count:
+            text = f"cannot write to {fsync.path}: {fsync.error or 'no write finished in time'}"
             yield fail(text, "etcd must be able to write to this directory.", node=state.name)
             continue
-        text = f"fsync p99 is {found.p99_ms:.1f} ms in {found.path} ({found.count:,} writes)"
-        if found.p99_ms > SLOW_FSYNC_MS:
+        text = f"fsync p99 is {fsync.p99_ms:.1f} ms in {fsync.path} ({fsync.count:,} writes)"
+        if fsync.p99_ms > SLOW_FSYNC_MS:
             hint = "etcd needs less than 10 ms. Use a dedicated SSD that no other workload shares."
             yield warn(text, hint, node=state.name)
         else:
@@ -319,7 +320,7 @@ def etcd_fsync(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def _agreed(values: Iterable[str]) -> str:
-    """The most frequent value that is not empty; `?` when two are equally frequent."""
+    """Return the most frequent non-empty value, or `?` on a tie."""
     most = Counter(value for value in values if value).most_common(2)
     if len(most) == 2 and most[0][1] == most[1][1]:
         return "?"
@@ -336,18 +337,24 @@ ADOPT = f"{ANOTHER} Until then, cpkit can maintain it: cpkit adopt --help"
 def machine_free(snapshot: PreflightSnapshot) -> Verdicts:
     """No host is part of another running cluster."""
     machines = [*_compared(snapshot)]
-    others = {runs.authority: runs for _, facts, difference, _ in machines if difference and (runs := facts.serves)}
+    others = {
+        serving.authority: serving for _, facts, difference, _ in machines if difference and (serving := facts.serves)
+    }
     for state, facts, difference, advice in machines:
-        # A node that is down is part of its cluster all the same.
-        runs = facts.serves or (others.get(facts.authority) if difference and facts.authority else None)
-        if not runs or not (difference or runs.tool in OTHER_TOOLS):
+        # A node whose services are down still belongs to its cluster.
+        serving = facts.serves or (others.get(facts.authority) if difference and facts.authority else None)
+        if not serving or not (difference or serving.tool in OTHER_TOOLS):
             yield ok("not part of another running cluster", node=state.name)
             continue
-        known = (f"{runs.tool} {runs.version}".strip(), runs.api, runs.authority and f"CA sha256 {runs.authority[:12]}")
-        text = f"part of a running cluster: {', '.join(filter(None, known))}"
+        details = (
+            f"{serving.tool} {serving.version}".strip(),
+            serving.api,
+            serving.authority and f"CA sha256 {serving.authority[:12]}",
+        )
+        text = f"part of a running cluster: {', '.join(filter(None, details))}"
         if facts.marker_name and difference:
             text = f"{difference}; {text}"
-        yield fail(text, advice or (ADOPT if runs.tool in ADOPTABLE else ANOTHER), node=state.name)
+        yield fail(text, advice or (ADOPT if serving.tool in ADOPTABLE else ANOTHER), node=state.name)
 
 
 def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
@@ -355,31 +362,31 @@ def leftovers(snapshot: PreflightSnapshot) -> Verdicts:
     data_dir = snapshot.cluster.spec.etcd_data_dir
     for state, facts, difference, advice in _compared(snapshot):
         hint = f"{advice} If it is no longer needed: {_move_aside(facts, data_dir)}".strip()
-        found = [fail(difference, hint, node=state.name)] if difference else []
-        found += _units(state, facts, snapshot.cluster.name)
+        problems = [fail(difference, hint, node=state.name)] if difference else []
+        problems += _units(state, facts, snapshot.cluster.name)
         if snapshot.cluster.network.managed and state.node.role != "load_balancer":
-            found += _pod_networks(state, facts)
-        yield from found
-        if not found:
+            problems += _pod_networks(state, facts)
+        yield from problems
+        if not problems:
             yield ok(
                 f"already part of {snapshot.cluster.name}" if facts.marker_name else "no leftovers", node=state.name
             )
 
 
 def _compared(snapshot: PreflightSnapshot) -> Iterator[tuple[NodeState, MachineFacts, str, str]]:
-    """Each machine, with how it differs from a new one and from those of this cluster, and what may correct that."""
+    """Yield each host, how it differs from both a clean host and this cluster's hosts, and how to fix that."""
     cluster = snapshot.cluster.name
     ours = [facts for _, facts in readable(snapshot) if facts.marker_name == cluster]
     id_, authority = _agreed(facts.marker_id for facts in ours), _agreed(facts.authority for facts in ours)
     for state, facts in readable(snapshot):
-        held = _leftovers(facts, snapshot.cluster.spec.etcd_data_dir)
+        remains = _leftovers(facts, snapshot.cluster.spec.etcd_data_dir)
         difference = advice = ""
         if facts.marker_name not in ("", cluster):
             difference = f"belongs to the cluster {facts.marker_name} (/etc/cpkit/cluster.json)"
             advice = "Use that cluster's inventory, or a different host."
         elif not facts.marker_name:
-            if (held or facts.serves) and not (facts.authority and facts.authority == authority):
-                difference = f"has data from a previous cluster: {join(held)}"
+            if (remains or facts.serves) and not (facts.authority and facts.authority == authority):
+                difference = f"has data from a previous cluster: {join(remains)}"
         elif id_ and facts.marker_id != id_:
             difference = f"belongs to another cluster that is also named {cluster} (id {facts.marker_id or 'none'})"
         elif facts.marker_node not in ("", state.name):
@@ -393,14 +400,14 @@ def _compared(snapshot: PreflightSnapshot) -> Iterator[tuple[NodeState, MachineF
 
 def _leftovers(facts: MachineFacts, data_dir: str) -> list[str]:
     kubernetes = [name for name in facts.kubernetes if name != "manifests" or facts.manifests]
-    held = [f"etcd data in {data_dir}"] if facts.etcd_data else []
+    remains = [f"etcd data in {data_dir}"] if facts.etcd_data else []
     if kubernetes:
-        held.append(f"/etc/kubernetes ({', '.join(kubernetes[:4])}{', …' if len(kubernetes) > 4 else ''})")
-    return held
+        remains.append(f"/etc/kubernetes ({', '.join(kubernetes[:4])}{', …' if len(kubernetes) > 4 else ''})")
+    return remains
 
 
 def _move_aside(facts: MachineFacts, data_dir: str) -> str:
-    """The commands that keep everything and make room; nothing of it runs."""
+    """Return the commands that would move the leftovers aside without deleting anything."""
     steps = []
     if facts.etcd_data and facts.etcd_data_mounted:
         steps.append(f"mv {data_dir}/member ELSEWHERE")
@@ -414,7 +421,7 @@ def _move_aside(facts: MachineFacts, data_dir: str) -> str:
 
 
 def _pod_networks(state: NodeState, facts: MachineFacts) -> Verdicts:
-    """Find networks that containerd would use instead of writing the configuration of the cluster's."""
+    """Report CNI configurations that would keep containerd from generating the cluster's own."""
     if facts.pod_networks and GENERATED not in facts.pod_networks:
         where = ", ".join(f"/etc/cni/net.d/{name}" for name in facts.pod_networks)
         hint = "Move the configuration elsewhere, or uninstall the CNI plugin that created it."
@@ -493,10 +500,10 @@ def _in_the_way(listener: Listener, address: str) -> bool:
     return listener.port not in PRIVATE_PORTS and listener.address == address
 
 
-def _holder(found: Listener) -> str:
-    if found.unit:
-        return f"{found.process} ({found.unit})"
-    return f"{found.process} (pid {found.pid}: {found.command})" if found.pid else "an unknown process"
+def _holder(listener: Listener) -> str:
+    if listener.unit:
+        return f"{listener.process} ({listener.unit})"
+    return f"{listener.process} (pid {listener.pid}: {listener.command})" if listener.pid else "an unknown process"
 
 
 def ports_free(snapshot: PreflightSnapshot) -> Verdicts:
@@ -504,18 +511,18 @@ def ports_free(snapshot: PreflightSnapshot) -> Verdicts:
     cluster = snapshot.cluster
     for state, facts in readable(snapshot):
         needed = needed_ports(cluster, state.node)
-        held = {
-            (found.port, found.pid): found
-            for found in facts.listeners
-            if _in_the_way(found, state.node.address) and not _ours(found, facts, cluster.name)
+        conflicts = {
+            (listener.port, listener.pid): listener
+            for listener in facts.listeners
+            if _in_the_way(listener, state.node.address) and not _ours(listener, facts, cluster.name)
         }
-        for (port, _), found in sorted(held.items()):
-            text = f"port {port}, needed for {needed.get(port, 'cpkit')}, is in use by {_holder(found)}"
-            # No command: a load balancer, for one, may serve a cluster that this machine is no part of.
+        for (port, _), listener in sorted(conflicts.items()):
+            text = f"port {port}, needed for {needed.get(port, 'cpkit')}, is in use by {_holder(listener)}"
+            # Suggest no command: the process may be a load balancer that serves another cluster.
             yield fail(
                 text, "Find out what depends on that process, then move it to another port or host.", node=state.name
             )
-        if not held:
+        if not conflicts:
             yield ok("all required ports are available", node=state.name)
 
 
@@ -540,7 +547,7 @@ def ports_reachable(snapshot: PreflightSnapshot) -> Verdicts:
 def _unreached(
     target: str, address: str, why: str, callers: dict[str, list[int]], unopened: dict[int, str]
 ) -> Verdicts:
-    """One verdict for all who fail alike: a firewall on one node is one trouble, not as many as there are nodes."""
+    """Yield one verdict for all hosts that fail the same way, because one firewall is one problem."""
     by_ports: dict[tuple[int, ...], list[str]] = defaultdict(list)
     for caller, failed in callers.items():
         by_ports[tuple(sorted(failed))].append(caller)
@@ -609,13 +616,13 @@ def vip_unused(snapshot: PreflightSnapshot) -> Verdicts:
 
 
 def _probe(vip: str, state: NodeState) -> VipProbe | None:
-    """What a node that asked for the VIP was answered."""
+    """Return the result of a host's probe for the VIP."""
     probe = state.measured.vip if state.measured else None
     return probe if probe and probe.address == vip else None
 
 
 def _has_taken(state: NodeState, facts: MachineFacts, answered: set[str]) -> bool:
-    """Whether a balancer answers for the VIP that it had not when it was looked into: an earlier run started it."""
+    """Whether a load balancer took the VIP after its facts were read, because an earlier run started it."""
     answers = not answered.isdisjoint(interface.mac for interface in facts.interfaces)
     return answers and state.node.role == "load_balancer" and _keeps_alive(facts)
 
@@ -626,7 +633,7 @@ def _keeps_alive(facts: MachineFacts) -> bool:
 
 def _vip_holders(vip: str, holders: list[tuple[NodeState, MachineFacts]]) -> Verdicts:
     for state, facts in holders:
-        remove = "" if facts.serves else f": `{_remove(vip, facts)}`"  # clients may use it now
+        remove = "" if facts.serves else f": `{_remove(vip, facts)}`"  # clients may be using the address
         if state.node.role == "control_plane":
             hint = f"Choose another VIP, or remove the address{remove}."
             yield fail(f"VIP {vip} is assigned to this control-plane node", hint, node=state.name)
@@ -642,7 +649,7 @@ def _remove(vip: str, facts: MachineFacts) -> str:
 
 def _answered(vip: str, snapshot: PreflightSnapshot, holders: list[tuple[NodeState, MachineFacts]]) -> Verdicts:
     ours = {interface.mac for _, facts in holders for interface in facts.interfaces}
-    strangers: dict[str, str] = {}
+    responders: dict[str, str] = {}
     for state in snapshot.nodes:
         probe = _probe(vip, state)
         if not probe:
@@ -652,12 +659,12 @@ def _answered(vip: str, snapshot: PreflightSnapshot, holders: list[tuple[NodeSta
                 f"cannot check whether VIP {vip} is in use: {probe.error}", "Run preflight again.", node=state.name
             )
         for who in _strangers(snapshot, probe.macs, ours):
-            strangers.setdefault(who, state.name)
+            responders.setdefault(who, state.name)
         if probe.answers and not holders:
-            strangers.setdefault(f"a host on another network ({probe.answers})", state.name)
-    for who, asked in strangers.items():
+            responders.setdefault(f"a host on another network ({probe.answers})", state.name)
+    for who, prober in responders.items():
         hint = "Choose an unused VIP. This one may be another cluster's API endpoint."
-        yield fail(f"VIP {vip} is in use: {asked} got a reply from {who}", hint)
+        yield fail(f"VIP {vip} is in use: {prober} got a reply from {who}", hint)
 
 
 def _strangers(snapshot: PreflightSnapshot, macs: tuple[str, ...], ours: set[str]) -> Iterator[str]:
@@ -698,10 +705,11 @@ IGNORABLE = tuple(name for name in CHECKS if name != FREE)
 
 
 def judge_preflight(snapshot: PreflightSnapshot) -> tuple[Finding, ...]:
-    """Every finding of every check, in the order of CHECKS.
+    """Run all preflight checks, in the order of CHECKS.
 
-    Of a machine that serves another cluster no more is said than that: what else is in the way is that cluster.
+    For a host that belongs to another running cluster, only that is reported. Its other conflicts come from that
+    cluster.
     """
-    found = [said.finding(name) for name, check in CHECKS.items() for said in check(snapshot)]
-    taken = {finding.node for finding in found if finding.check == FREE and finding.level == "fail"}
-    return tuple(each for each in found if each.node not in taken or each.check in (*STEPS, FREE))
+    findings = [verdict.finding(name) for name, check in CHECKS.items() for verdict in check(snapshot)]
+    taken = {finding.node for finding in findings if finding.check == FREE and finding.level == "fail"}
+    return tuple(finding for finding in findings if finding.node not in taken or finding.check in (*STEPS, FREE))

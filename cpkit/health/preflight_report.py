@@ -13,7 +13,7 @@ from cpkit.snapshot.preflight import collect_preflight
 
 @dataclass(frozen=True)
 class PreflightReport:
-    """What preflight found; findings of ignored checks are kept, but do not count."""
+    """The preflight findings. Those of ignored checks are listed but do not affect the result."""
 
     cluster: str
     nodes: tuple[str, ...]
@@ -43,9 +43,9 @@ class PreflightReport:
 
     @property
     def advice(self) -> str:
-        """What to do when a check failed."""
+        """What to do about failed checks."""
         if any(finding.check == FREE for finding in self.failed):
-            return "A machine of another cluster cannot be used, and no option changes that."
+            return "A host that belongs to another cluster cannot be used. This check cannot be ignored."
         return "Fix these first, or pass --ignore CHECK."
 
 
@@ -56,7 +56,7 @@ def run_preflight(
     quick: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> PreflightReport:
-    """Run every check on every node; `quick` skips measurements, for a cluster that is running."""
+    """Run every check on every host. `quick` skips the disk and port measurements, for a running cluster."""
     require_known(ignore, IGNORABLE, "a preflight check that can be ignored")
     start = time.monotonic()
     snapshot = collect_preflight(cluster, quick=quick, progress=progress)

@@ -1,4 +1,4 @@
-"""Quorum arithmetic: what may be lost, and how members join and leave."""
+"""Quorum arithmetic: how many failures etcd tolerates, and how members join and leave."""
 
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -14,20 +14,20 @@ from cpkit.text import join, plural
 
 
 class State(StrEnum):
-    """What is known of one member."""
+    """The state of an etcd member."""
 
     HEALTHY = "healthy"
-    SICK = "unhealthy"  # it answers, but cannot serve
+    SICK = "unhealthy"  # it responds but cannot serve requests
     SILENT = "unreachable"
-    LEARNER = "learner"  # it follows and has no vote
+    LEARNER = "learner"  # it replicates the log but does not vote
 
 
-RANK = {State.SILENT: 0, State.SICK: 1, State.LEARNER: 2, State.HEALTHY: 3}  # how much each helps
+RANK = {State.SILENT: 0, State.SICK: 1, State.LEARNER: 2, State.HEALTHY: 3}  # from least to most useful
 
 
 @dataclass(frozen=True)
 class Member:
-    """One member by the name of its node."""
+    """An etcd member, named after its node."""
 
     name: str
     state: State
@@ -35,7 +35,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Membership:
-    """The members of one etcd cluster, and who leads it ("" if nobody is known to)."""
+    """The members of an etcd cluster, and its leader ("" if unknown)."""
 
     members: tuple[Member, ...]
     leader: str = ""
@@ -50,7 +50,7 @@ class Membership:
 
     @cached_property
     def quorum(self) -> int:
-        """How many healthy voters etcd needs to take a write."""
+        """The number of healthy voters that etcd needs to accept writes."""
         return len(self.voters) // 2 + 1
 
     @property
@@ -72,7 +72,7 @@ class Membership:
 
     @cached_property
     def stoppable(self) -> tuple[str, ...]:
-        """The members that are safe to take down now, the ones that help least first and the leader last."""
+        """The members that are safe to stop now, the least useful first and the leader last."""
         names = [member for member in self.members if self.may_stop(member.name)]
         names.sort(key=lambda member: (member.name == self.leader, RANK[member.state], member.name))
         return tuple(member.name for member in names)
@@ -83,7 +83,7 @@ class Membership:
         return f"tolerates {spare} {plural('failure', spare)}" if spare else "tolerates no failure"
 
     def words(self, stoppable: tuple[str, ...] | None = None) -> str:
-        """The fault tolerance in one line; `stoppable` narrows down which member it calls safe to take down."""
+        """Summarize the fault tolerance in one line. `stoppable` limits which members it suggests stopping."""
         voters, healthy = len(self.voters), len(self.healthy)
         count = f"{voters} {plural('voter', voters)}, {healthy} healthy"
         if not self.has_quorum:
@@ -102,7 +102,7 @@ class Membership:
 
 
 def membership(snapshot: Snapshot) -> Membership:
-    """The members for quorum arithmetic; one that is unknown or was never started counts as an unreachable voter."""
+    """Return the members and their states. An unknown or unstarted member counts as an unreachable voter."""
     rows = snapshot.etcd.members
     if not rows:
         states = {name: snapshot.etcd.statuses.get(name) for name in snapshot.plan.members}
@@ -111,7 +111,7 @@ def membership(snapshot: Snapshot) -> Membership:
 
 
 def leader(snapshot: Snapshot) -> str:
-    """The node that most members call leader; "" when none does."""
+    """Return the node that most members report as the leader, or "" if they report none."""
     votes = [status.leader for status in snapshot.etcd.statuses.values() if status.leader]
     if not votes:
         return ""
@@ -142,11 +142,11 @@ MOST = 7  # voters; with more, etcd slows down
 
 @dataclass(frozen=True)
 class MembershipStage:
-    """The members as they are after a change."""
+    """The membership after one step of a change."""
 
     what: str
     members: Membership
-    node: str = ""  # whose member has left or come
+    node: str = ""  # the node whose member leaves or joins
 
     @property
     def words(self) -> str:
@@ -156,24 +156,24 @@ class MembershipStage:
 
 
 def without_member(members: Membership, name: str) -> Membership:
-    """The members once one has been taken out."""
+    """Return the membership after a member is removed."""
     left = tuple(member for member in members.members if member.name != name)
     return Membership(left, "" if members.leader == name else members.leader)
 
 
 def with_member(members: Membership, name: str, state: State = State.HEALTHY) -> Membership:
-    """The members once one has come in, or a learner has become a voter."""
+    """Return the membership after a member is added or a learner is promoted."""
     return Membership((*without_member(members, name).members, Member(name, state)), members.leader)
 
 
 def leaving(members: Membership, names: Sequence[str]) -> tuple[MembershipStage, ...]:
-    """Stage by stage, how these members leave; Refused when that would lose quorum, or could.
+    """Plan the removal of these members one at a time. Raise Refused if it could lose quorum.
 
-    Those that do not serve go first, for each of them only weighs on the others, and the leader goes last.
+    Unhealthy members go first, because they raise the quorum without contributing to it. The leader goes last.
     """
-    there = [member for member in members.members if member.name in names]
-    _refuse_to_leave_together(members, there)
-    order = sorted(there, key=lambda member: (member.state is State.HEALTHY, member.name == members.leader))
+    present = [member for member in members.members if member.name in names]
+    _refuse_to_leave_together(members, present)
+    order = sorted(present, key=lambda member: (member.state is State.HEALTHY, member.name == members.leader))
     stages = [MembershipStage("now", members)]
     for member in order:
         _refuse_without_quorum(stages[-1].members)
@@ -191,13 +191,13 @@ def leaving(members: Membership, names: Sequence[str]) -> tuple[MembershipStage,
 
 
 def joining(members: Membership, names: Sequence[str]) -> tuple[MembershipStage, ...]:
-    """Stage by stage, how these members come in; Refused when quorum could be lost by one of them failing at once."""
+    """Plan the addition of these members one at a time. Raise Refused if a failing new member could lose quorum."""
     stages = [MembershipStage("now", members)]
     voters = {member.name for member in members.voters}
-    if strangers := [m.name for m in members.members if m.state is State.LEARNER and m.name not in names]:
-        name = quote(strangers[0])
+    if learners := [m.name for m in members.members if m.state is State.LEARNER and m.name not in names]:
+        name = quote(learners[0])
         raise Refused(
-            f"{join(strangers)} is still being added, and etcd allows only one learner at a time",
+            f"{join(learners)} is still being added, and etcd allows only one learner at a time",
             hint=f"Finish adding it: cpkit node add {name}; or cancel: cpkit node remove {name}",
         )
     for name in (name for name in names if name not in voters):
@@ -220,10 +220,10 @@ def joining(members: Membership, names: Sequence[str]) -> tuple[MembershipStage,
 
 
 def replacing(members: Membership, name: str) -> tuple[MembershipStage, ...]:
-    """Stage by stage, how a member that is gone leaves and comes back as a new one."""
-    there = any(member.name == name for member in members.members)
-    gone = leaving(members, [name]) if there else (MembershipStage("now", members),)
-    return gone + joining(gone[-1].members, [name])[1:]
+    """Plan the removal of a lost member and its return as a new one."""
+    present = any(member.name == name for member in members.members)
+    removal = leaving(members, [name]) if present else (MembershipStage("now", members),)
+    return removal + joining(removal[-1].members, [name])[1:]
 
 
 def format_stages(stages: Sequence[MembershipStage]) -> list[str]:
@@ -232,14 +232,14 @@ def format_stages(stages: Sequence[MembershipStage]) -> list[str]:
 
 
 def warn_if_even(count: int) -> str:
-    """What is to be said of an even number of voters; nothing of an odd one."""
+    """Return a warning for an even number of voters, or "" for an odd number."""
     if count % 2:
         return ""
     return f"{count} voters tolerate no more failures than {count - 1}; add or remove one etcd member"
 
 
-def _refuse_to_leave_together(members: Membership, there: Sequence[Member]) -> None:
-    voters = [member for member in there if member.state is not State.LEARNER]
+def _refuse_to_leave_together(members: Membership, present: Sequence[Member]) -> None:
+    voters = [member for member in present if member.state is not State.LEARNER]
     if len(voters) > 1 and len(members.voters) - len(voters) < members.quorum:
         raise Refused(
             f"{join(member.name for member in voters)} are {len(voters)} of {len(members.voters)} voters; "
@@ -259,7 +259,10 @@ def _refuse_without_quorum(members: Membership) -> None:
 
 @dataclass(frozen=True)
 class Survivor:
-    """A member with data, and how far that goes; all 0 if it answers nobody, as after a restart without a majority."""
+    """A member that has data, and its Raft position.
+
+    The numbers are 0 if the member does not respond, as after a restart without quorum.
+    """
 
     node: str
     term: int = 0
@@ -274,21 +277,21 @@ class Loss:
 
     words: str
     survivors: tuple[Survivor, ...]  # the most advanced first
-    silent: Mapping[str, str]  # members that do not answer, and what may bring each of them back
-    missing: int  # members that would have to come back
+    silent: Mapping[str, str]  # unreachable member -> how to bring it back
+    missing: int  # how many members must come back to restore quorum
 
 
 def quorum_loss(snapshot: Snapshot) -> Loss:
-    """What was lost; Refused while there is a quorum, Unreachable while no member tells."""
+    """Describe a loss of quorum. Raise Refused if quorum is intact, and Unreachable if no member responds."""
     members = membership(snapshot)
     statuses = {name: status for name, status in snapshot.etcd.statuses.items() if not status.error}
     if members.has_quorum or any(not status.linearizable for status in statuses.values()):
         raise Refused(f"quorum is not lost: {members.words()}", hint="To see what is down: cpkit health")
     refuse_moved_members(snapshot)
-    down = sorted(each.name for each in members.voters if each.state is State.SILENT)
+    down = sorted(member.name for member in members.voters if member.state is State.SILENT)
     silent = {name: _way_back(snapshot, name) for name in down}
     if waiting := [] if statuses else [name for name in down if _waited(snapshot, name)]:
-        # They answer nobody, so who else was a member is not known: perhaps a machine that has left the inventory.
+        # These members cannot list their peers, which may include a host that is no longer in the inventory.
         seconds = min(_waited(snapshot, name) for name in waiting)
         missing = max(members.quorum - len(waiting), 1 if seconds > START_TIMEOUT and _linked(snapshot, waiting) else 0)
         left = {name: way for name, way in silent.items() if name not in waiting}
@@ -302,18 +305,18 @@ def quorum_loss(snapshot: Snapshot) -> Loss:
     )
     if not survivors:
         raise Refused("only learners are responding, and they may lack committed writes", hint=_ways_back(silent))
-    ranked = sorted(survivors, key=lambda each: (-each.term, -each.applied, -each.revision, each.node))
-    missing = max(0, members.quorum - len(survivors))  # those that answer are unhealthy only without the others
+    ranked = sorted(survivors, key=lambda member: (-member.term, -member.applied, -member.revision, member.node))
+    missing = max(0, members.quorum - len(survivors))  # the survivors are unhealthy only for lack of quorum
     return Loss(members.words(), tuple(ranked), silent, missing)
 
 
-START_TIMEOUT = 60.0  # seconds an etcd may take to read its data; after that it waits for others
+START_TIMEOUT = 60.0  # seconds for etcd to load its data; after that, it must be waiting for peers
 MOVED = """Restore the old addresses. Or put the new ones in the inventory and migrate the data:
   cpkit backup etcd, cpkit reset, cpkit restore etcd NAME"""
 
 
 def refuse_moved_members(snapshot: Snapshot) -> None:
-    """Refused while nodes lack the address on which etcd is to listen: the members know each other by it."""
+    """Refuse if a node no longer has etcd's listen address, by which the other members know it."""
     hosts = {name: facts.host for name, facts in snapshot.control_plane.items() if facts.host and facts.host.etcd_data}
     gone = [f"{name} no longer has {host.etcd_lost_address}" for name, host in hosts.items() if host.etcd_lost_address]
     if gone:
@@ -321,7 +324,7 @@ def refuse_moved_members(snapshot: Snapshot) -> None:
 
 
 def _waited(snapshot: Snapshot, member: str) -> float:
-    """For how many seconds a member has been starting with its data; 0 if it does not run, or serves."""
+    """Return for how many seconds a member with data has been starting, or 0 if it is stopped or serving."""
     facts = snapshot.control_plane.get(member)
     if not (facts and facts.host and facts.host.etcd_data and "etcd" in facts.host.units):
         return 0.0
@@ -329,7 +332,7 @@ def _waited(snapshot: Snapshot, member: str) -> float:
 
 
 def is_starting(snapshot: Snapshot, member: str) -> bool:
-    """Whether a member runs and does not serve yet, which of a static Pod only its port tells."""
+    """Whether a member is running but not serving yet. For a static Pod, only its client port shows this."""
     facts = snapshot.nodes[member]
     if not (unit := facts.host.units.get("etcd") if facts.host else None):
         return False
@@ -339,7 +342,7 @@ def is_starting(snapshot: Snapshot, member: str) -> bool:
 
 
 def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
-    """Whether these nodes reach each other's etcd."""
+    """Whether these nodes can reach each other's etcd peer port."""
     hosts = [snapshot.nodes[name].host for name in names]
     return not any(host and host.peers.get(f"{name}:2380") for host in hosts for name in names)
 
@@ -357,35 +360,37 @@ def _ways_back(silent: Mapping[str, str]) -> str:
     return "\n  ".join(f"{name}: {way}" for name, way in silent.items())
 
 
-def refuse_avoidable_loss(found: Loss, lost: Set[str]) -> None:
-    """Refused while any member may come back that is not named as `lost`: what it saw last is lost by a rebuild."""
-    if strangers := sorted(lost - found.silent.keys()):
+def refuse_avoidable_loss(loss: Loss, lost: Set[str]) -> None:
+    """Refuse a rebuild unless `lost` lists every member that is down. A rebuild loses their last writes."""
+    if unexpected := sorted(lost - loss.silent.keys()):
         raise UsageError(
-            f"--lost: {strangers[0]} is not one of the members that are down",
-            hint=f"Members that are down: {join(found.silent)}.",
+            f"--lost: {unexpected[0]} is not one of the members that are down",
+            hint=f"Members that are down: {join(loss.silent)}.",
         )
-    if not found.missing:
+    if not loss.missing:
         raise Refused(
             "a majority of voters is running, but they cannot reach each other or have only just started",
             hint="Wait a minute, and check that port 2380 is open between them. See: cpkit health",
         )
-    back = {name: way for name, way in found.silent.items() if name not in lost}
-    if back:
+    recoverable = {name: way for name, way in loss.silent.items() if name not in lost}
+    if recoverable:
         raise Refused(
-            f"quorum can be restored without data loss: bring {join(back)} back",
-            hint=f"{_ways_back(back)}\n  A rebuild loses any writes that only those members have. "
-            f"If they are permanently lost: --lost {','.join(found.silent)}",
+            f"quorum can be restored without data loss: bring {join(recoverable)} back",
+            hint=f"{_ways_back(recoverable)}\n  A rebuild loses any writes that only those members have. "
+            f"If they are permanently lost: --lost {','.join(loss.silent)}",
         )
 
 
-def format_loss(found: Loss) -> str:
-    width = max((len(each.node) for each in found.survivors), default=0)
-    lines = [f"Quorum is lost: {found.words}", ""]
-    for number, each in enumerate(found.survivors):
+def format_loss(loss: Loss) -> str:
+    width = max((len(survivor.node) for survivor in loss.survivors), default=0)
+    lines = [f"Quorum is lost: {loss.words}", ""]
+    for number, survivor in enumerate(loss.survivors):
         mark = "→" if number == 0 else " "
-        held = f"term {each.term}, index {each.index}, applied {each.applied}, revision {each.revision}"
-        held = held if each.index else "waiting for quorum; its data will be read for the backup"
-        lines.append(f"  {mark} {each.node:{width}}  {held}")
+        position = (
+            f"term {survivor.term}, index {survivor.index}, applied {survivor.applied}, revision {survivor.revision}"
+        )
+        position = position if survivor.index else "waiting for quorum; its data will be read for the backup"
+        lines.append(f"  {mark} {survivor.node:{width}}  {position}")
     lines += [
         "",
         "This rebuilds etcd on every control-plane node in the inventory from the most up-to-date member.",

@@ -1,4 +1,4 @@
-"""Judge the container runtime: whose it is, and whether Kubernetes works with it."""
+"""Check who provides the container runtime, and whether its version works with Kubernetes."""
 
 import re
 from collections.abc import Iterator
@@ -11,25 +11,27 @@ OWN = "Or let cpkit manage containerd with containerd_provider: cpkit"
 
 
 def containerd_version(text: str) -> Version | None:
-    """Read `1.7.24` or a Node's `containerd://1.7.24-k3s1`; None for another runtime, or none."""
-    found = re.match(r"(?:containerd://)?v?(\d+\.\d+\.\d+)", text)
-    return Version.parse(found[1]) if found else None
+    """Parse `1.7.24` or a Node object's `containerd://1.7.24-k3s1`. Return None for any other runtime."""
+    match = re.match(r"(?:containerd://)?v?(\d+\.\d+\.\d+)", text)
+    return Version.parse(match[1]) if match else None
 
 
-def too_old(found: Version | None, kubernetes: Version, *, managed: bool = True) -> Iterator[Verdict]:
-    """What a version of Kubernetes has against a containerd that is to stay."""
+def too_old(version: Version | None, kubernetes: Version, *, managed: bool = True) -> Iterator[Verdict]:
+    """Report a containerd version that is too old for a Kubernetes version, or untested with it."""
     row = version_table().minors.get(kubernetes.series)
-    if found is None or row is None:
+    if version is None or row is None:
         return
     hint = f"Install containerd {row.containerd_tested} or newer. {OWN if managed else ''}".strip()
-    if found < row.containerd_floor:
-        yield fail(f"containerd {found} is too old: Kubernetes {kubernetes.series} needs {row.containerd_floor}", hint)
-    elif found < row.containerd_tested:
-        yield warn(f"containerd {found} is not tested upstream with Kubernetes {kubernetes.series}", hint)
+    if version < row.containerd_floor:
+        yield fail(
+            f"containerd {version} is too old: Kubernetes {kubernetes.series} needs {row.containerd_floor}", hint
+        )
+    elif version < row.containerd_tested:
+        yield warn(f"containerd {version} is not tested upstream with Kubernetes {kubernetes.series}", hint)
 
 
 def other_provider(runtime: Runtime, *, own: bool) -> Iterator[Verdict]:
-    """Why a machine cannot get the containerd that the inventory asks for."""
+    """Report why a host cannot switch to the containerd provider in the inventory."""
     if own and runtime.docker and not runtime.own:
         hint = (
             "Disable Docker: `systemctl disable --now docker.socket docker`. "
@@ -42,13 +44,13 @@ def other_provider(runtime: Runtime, *, own: bool) -> Iterator[Verdict]:
 
 
 def node_runtimes(snapshot: Snapshot) -> dict[str, Version]:
-    """The containerd of each Node of the inventory that has one."""
+    """Return the containerd version of each node in the inventory that runs containerd."""
     nodes = {name: node for name, node in (snapshot.kube_nodes or {}).items() if name in snapshot.nodes}
     return {name: version for name, node in nodes.items() if (version := containerd_version(node.runtime))}
 
 
 def outdated_runtimes(snapshot: Snapshot, kubernetes: Version) -> dict[str, Version]:
-    """The Nodes that lack the containerd which cpkit installs with a version, and the one that they have."""
+    """Return the nodes whose containerd differs from the one that cpkit installs, with their versions."""
     if not snapshot.plan.own_runtime:
         return {}
     wanted = version_table().minor(kubernetes).containerd
@@ -56,7 +58,7 @@ def outdated_runtimes(snapshot: Snapshot, kubernetes: Version) -> dict[str, Vers
 
 
 def kept_runtimes(snapshot: Snapshot, kubernetes: Version) -> Iterator[Verdict]:
-    """What a version of Kubernetes has against the containerds that are not cpkit's."""
+    """Report the nodes whose containerd is not managed by cpkit and is too old for a Kubernetes version."""
     for name, version in () if snapshot.plan.own_runtime else node_runtimes(snapshot).items():
         for verdict in too_old(version, kubernetes, managed=snapshot.layout.managed):
             yield verdict._replace(node=name)
@@ -69,10 +71,10 @@ def runtimes(snapshot: Snapshot) -> Iterator[Verdict]:
         yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
         return
     kubernetes = Version.parse(snapshot.plan.kubernetes)
-    found = [
+    problems = [
         warn(f"containerd {version} is not the version that cpkit installs", "Run cpkit reconfigure.", node=name)
         for name, version in outdated_runtimes(snapshot, kubernetes).items()
     ]
-    # They run, so this is no reason to call the cluster unhealthy.
-    found += [each._replace(level="warn") for each in kept_runtimes(snapshot, kubernetes)]
-    yield from found or [ok("no node has an outdated container runtime")]
+    # These runtimes are working, so they do not make the cluster unhealthy.
+    problems += [verdict._replace(level="warn") for verdict in kept_runtimes(snapshot, kubernetes)]
+    yield from problems or [ok("no node has an outdated container runtime")]

@@ -1,6 +1,6 @@
-"""Restore a backup on this machine, for a proof or for kubectl.
+"""Restore a backup on the workstation, for a restore drill or to inspect it with kubectl.
 
-A throw-away etcd and API server serve it on loopback. All of their files lie in memory, in a private directory.
+A temporary etcd and API server listen on loopback. All their files are in a private directory in memory.
 """
 
 import base64
@@ -47,10 +47,10 @@ CALL_TIMEOUT = 60.0  # seconds for one call that counts or hashes a large databa
 SERVER = "cpkit-drill"  # the name in the certificates
 ENCRYPTION_CONFIG = archive_name(ENCRYPTION)
 REGISTRY, SECRETS = b"/registry/", b"/registry/secrets/"
-BY_KMS = b"k8s:enc:kms:"  # begins what a KMS has encrypted
-PAGE = 100  # objects that are looked at at once
+BY_KMS = b"k8s:enc:kms:"  # the prefix of values that a KMS encrypted
+PAGE = 100  # objects per request
 
-# The cluster's own settings that decide which objects there are and how they are read.
+# The cluster's flags that determine which resources exist and how they are read.
 COPIED_FLAGS = (
     "emulated-version",
     "etcd-prefix",
@@ -59,12 +59,10 @@ COPIED_FLAGS = (
     "runtime-config",
     "service-cluster-ip-range",
 )
-WEBHOOKS = (
-    "MutatingAdmissionWebhook,ValidatingAdmissionWebhook,MutatingAdmissionPolicy,ValidatingAdmissionPolicy"  # plugins
-)
-# Extension servers and webhooks, which the API server would call. It makes its own entries anew.
+WEBHOOKS = "MutatingAdmissionWebhook,ValidatingAdmissionWebhook,MutatingAdmissionPolicy,ValidatingAdmissionPolicy"
+# Extension API servers and webhooks, which the API server would try to call. It recreates its own APIServices.
 CALLED = (b"/registry/apiregistration.k8s.io/apiservices/", b"/registry/admissionregistration.k8s.io/")
-# With wrong encryption keys these never become ready, and the reason is better found by reading Secrets.
+# With the wrong encryption keys, these checks never pass. Reading the Secrets gives a clearer error.
 CACHES = "exclude=informer-sync&exclude=poststarthook/storage-readiness"
 
 
@@ -78,7 +76,7 @@ class DrillOptions:
 
 @dataclass
 class Steps:
-    """Show steps and remember how many seconds each took."""
+    """Display steps, and record how many seconds each took."""
 
     listener: Listener
     seconds: dict[str, float] = field(default_factory=dict)
@@ -100,7 +98,7 @@ class Steps:
 
 @dataclass(frozen=True)
 class Sandbox:
-    """A private directory in memory, with the credentials of a throw-away cluster, and verified binaries."""
+    """A private directory in memory with a temporary cluster's credentials, and verified binaries."""
 
     path: Path
     binaries: Mapping[str, Binary]
@@ -110,7 +108,7 @@ class Sandbox:
 
     @contextmanager
     def run(self, name: str, flags: Mapping[str, str], *words: str) -> Iterator["Process"]:
-        """Run a program until the block ends, and not a moment longer than cpkit."""
+        """Run a binary until the block ends. It is also killed if cpkit dies."""
         argv = [self.program(name), *words]
         argv += [f"--{flag}={value}" for flag, value in flags.items()]
         log = self.path / f"{name}.log"
@@ -120,7 +118,7 @@ class Sandbox:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for cpkit, which ends it
+                start_new_session=True,  # Ctrl-C goes to cpkit, which then stops the process
                 cwd=self.path,
                 env={"PATH": os.defpath, "HOME": str(self.path), "TMPDIR": str(self.path)},
             )
@@ -152,14 +150,14 @@ class Process:
             time.sleep(0.1)
 
     def failure(self, text: str) -> FailedDrill:
-        """Make an error with the end of the log, which is deleted with the sandbox."""
+        """Return an error with the last log lines, because the log is deleted with the sandbox."""
         lines = [line[:300] for line in self.log.read_text(errors="replace").splitlines() if line.strip()]
-        return FailedDrill(text, hint="\n    ".join(["The end of its log:", *lines[-8:]]))
+        return FailedDrill(text, hint="\n    ".join(["Last log lines:", *lines[-8:]]))
 
 
 def choose_scratch(named: Path | None, snapshot: int) -> Path:
-    """Find room for a restored snapshot in memory, so that data of the cluster touches no disk unencrypted."""
-    path, needed = named or Path("/dev/shm"), 2 * snapshot + WAL  # noqa: S108 - a private directory is made there
+    """Find space in memory for a restored snapshot, so that unencrypted cluster data never reaches a disk."""
+    path, needed = named or Path("/dev/shm"), 2 * snapshot + WAL  # noqa: S108 - a private directory is created in it
     hint = "Mount a tmpfs that is large enough, and pass it with --scratch DIR"
     if not os.access(path, os.W_OK):
         raise UsageError(f"{path} is not a writable directory", hint=hint)
@@ -174,18 +172,18 @@ def choose_scratch(named: Path | None, snapshot: int) -> Path:
     available = int(meminfo["MemAvailable"].split()[0]) * 1024
     if available < needed + PROCESSES:
         text = f"{available // MIB} MiB of memory are available, {(needed + PROCESSES) // MIB} MiB are needed"
-        raise Refused(text, hint="Free some, or use another machine that reaches the store.")
+        raise Refused(text, hint="Free up memory, or use another host that can reach the backup location.")
     return path
 
 
 @contextmanager
 def sandbox(kubernetes: str, etcd: str, scratch: Path) -> Iterator[Sandbox]:
-    """Make a private directory, deleted at the end; what a killed run has left is deleted first."""
+    """Create a private directory that is deleted on exit. First delete any that killed runs left behind."""
     binaries = cached(Version.parse(kubernetes), Version.parse(etcd))
     if binaries is None:
         fetch = f"cpkit artifacts fetch --version {kubernetes} --etcd-version {etcd}"
         raise Refused(
-            f"Kubernetes {kubernetes} and etcd {etcd}, which the backup was taken of, are not in the cache",
+            f"the backup needs Kubernetes {kubernetes} and etcd {etcd}, which are not in the cache",
             hint=f"Fetch them first:\n  {fetch} --only kubernetes\n  {fetch} --only etcd",
         )
     for old in scratch.glob(f"{PREFIX}[0-9]*-????????"):  # as named below
@@ -197,7 +195,7 @@ def sandbox(kubernetes: str, etcd: str, scratch: Path) -> Iterator[Sandbox]:
 
 
 def _write_credentials(path: Path) -> None:
-    """Issue certificates for one day by a CA that nobody else trusts, whose key is forgotten at once."""
+    """Issue one-day certificates from a temporary CA whose key is never stored."""
     kind = "ecdsa-p256"
     authority = new_authority("cpkit-drill-ca", key_type=kind, days=1)
     (path / "ca.crt").write_text(authority.certificate_pem)
@@ -222,18 +220,18 @@ def _free_port() -> int:
 
 @contextmanager
 def run_etcd(box: Sandbox, snapshot: Path) -> Iterator[MemberClient]:
-    """Restore a snapshot, which is deleted, and serve it with its own revisions."""
+    """Restore a snapshot, delete its file, and serve the data with its original revisions."""
     peer, size, path = "https://127.0.0.1:2380", snapshot.stat().st_size, box.path
     member = {
         "name": "drill",
         "data-dir": str(path / "etcd"),
         "initial-cluster": f"drill={peer}",
         "initial-cluster-token": "drill",
-        "initial-advertise-peer-urls": peer,  # never called: it has no peers
+        "initial-advertise-peer-urls": peer,  # unused, because there are no peers
     }
     with box.run("etcdutl", member, "snapshot", "restore", str(snapshot)) as process:
         if process.popen.wait(RESTORE_TIMEOUT):
-            raise process.failure("etcdutl does not restore the snapshot")
+            raise process.failure("etcdutl failed to restore the snapshot")
     snapshot.unlink()
     port = _free_port()
     flags = {
@@ -241,9 +239,9 @@ def run_etcd(box: Sandbox, snapshot: Path) -> Iterator[MemberClient]:
         "advertise-client-urls": f"https://127.0.0.1:{port}",
         "listen-peer-urls": f"https://127.0.0.1:{_free_port()}",
         "quota-backend-bytes": str(max(8 << 30, 2 * size)),
-        "unsafe-no-fsync": "true",  # it is in memory
+        "unsafe-no-fsync": "true",  # the data is in memory
         "heartbeat-interval": "20",
-        "election-timeout": "200",  # it votes alone
+        "election-timeout": "200",  # it is the only voter
         "log-level": "warn",
     }
     for kind in ("", "peer-"):
@@ -273,20 +271,20 @@ def run_etcd(box: Sandbox, snapshot: Path) -> Iterator[MemberClient]:
 
 
 def copied_flags(flags: Mapping[str, str]) -> dict[str, str]:
-    """Select the flags of a node's API server that decide how objects are read."""
+    """Select the API server flags that determine how objects are read."""
     return {"service-cluster-ip-range": "10.96.0.0/12"} | {name: flags[name] for name in COPIED_FLAGS if name in flags}
 
 
 @contextmanager
 def run_api_server(box: Sandbox, etcd: MemberClient, files: Mapping[str, bytes]) -> Iterator[Process]:
-    """Serve a restored etcd; kubectl reaches it by the sandbox's kubeconfig."""
+    """Run an API server on a restored etcd. kubectl reaches it with the sandbox's kubeconfig."""
     for prefix in CALLED:
         etcd.etcd3.delete_prefix(prefix)
     path, port = box.path, _free_port()
     flags = {
         "advertise-address": "127.0.0.1",
         "anonymous-auth": "false",
-        "authorization-mode": "AlwaysAllow",  # for whoever has the sandbox's own certificate
+        "authorization-mode": "AlwaysAllow",  # only the sandbox's certificate can authenticate
         "bind-address": "127.0.0.1",
         "client-ca-file": f"{path}/ca.crt",
         "disable-admission-plugins": WEBHOOKS,
@@ -320,12 +318,12 @@ def run_api_server(box: Sandbox, etcd: MemberClient, files: Mapping[str, bytes])
     (path / "kubeconfig").write_text(text)
     with box.run("kube-apiserver", flags) as process:
         process.wait_until_ready(lambda: not box.kubectl("get", "--raw", f"/readyz?{CACHES}").returncode)
-        (path / "encryption.yaml").unlink(missing_ok=True)  # a killed run leaves no key behind
+        (path / "encryption.yaml").unlink(missing_ok=True)  # so that a killed run leaves no key behind
         yield process
 
 
 def drop_kms_objects(etcd: MemberClient, files: Mapping[str, bytes], listener: Listener) -> int:
-    """Delete what only the cluster's KMS decrypts: one such object keeps the API server from listing its kind."""
+    """Delete the objects that only the cluster's KMS can decrypt. Any one would make its list call fail."""
     dropped, start = 0, REGISTRY
     try:
         configuration = files.get(ENCRYPTION_CONFIG, b"").decode()
@@ -340,7 +338,9 @@ def drop_kms_objects(etcd: MemberClient, files: Mapping[str, bytes], listener: L
                 dropped += 1
         start = rows[-1].key + b"\0"
     if dropped:
-        listener.say(f"{dropped} objects are left out: the cluster's KMS has encrypted them, and is not asked")
+        listener.say(
+            f"{dropped} objects are skipped: they are encrypted by the cluster's KMS, which cpkit does not use"
+        )
     return dropped
 
 
@@ -348,7 +348,7 @@ def drop_kms_objects(etcd: MemberClient, files: Mapping[str, bytes], listener: L
 def restored(
     options: DrillOptions, step: Steps, check: Callable[[VerifiedBackup], None] = lambda _: None
 ) -> Iterator[tuple[Sandbox, MemberClient, VerifiedBackup]]:
-    """Verify a backup while it is copied into memory, and serve its etcd."""
+    """Verify a backup while copying it into memory, and run etcd on it."""
     manifest = options.manifest
     scratch = choose_scratch(options.scratch, manifest.snapshot.size)
     with sandbox(manifest.kubernetes, manifest.etcd, scratch) as box, ExitStack() as stack:
@@ -364,11 +364,11 @@ def restored(
 
 @contextmanager
 def open_backup(options: DrillOptions, listener: Listener) -> Iterator[Path]:
-    """Serve a backup for kubectl until the block ends; yields the path of a kubeconfig."""
+    """Serve a backup for kubectl until the block ends. Yield the path of a kubeconfig."""
     step = Steps(listener)
     with restored(options, step) as (box, etcd, backup), ExitStack() as stack:
         if ENCRYPTION_CONFIG not in backup.files:
-            listener.say("the backup holds no encryption keys, so Secrets cannot be read")
+            listener.say("the backup has no encryption keys, so Secrets cannot be read")
         with step("Start the API server"):
             drop_kms_objects(etcd, backup.files, listener)
             stack.enter_context(run_api_server(box, etcd, backup.files))
@@ -376,16 +376,16 @@ def open_backup(options: DrillOptions, listener: Listener) -> Iterator[Path]:
 
 
 def run_drill(options: DrillOptions, listener: Listener) -> DrillResult:
-    """Restore a backup, compare it with its manifest, read every object, and note the result in the store."""
+    """Restore a backup, compare it with its manifest, read every object, and record the result with the backup."""
     began, step = time.monotonic(), Steps(listener)
     with restored(options, step, require_useful_keys) as (box, etcd, backup), ExitStack() as stack:
         manifest = backup.manifest
         with step("Compare its keys with the manifest"):
-            found = compare_hash(manifest, etcd)
+            kv_hash = compare_hash(manifest, etcd)
             counts = count_resources(etcd, manifest.revision, uncounted=manifest.uncounted)
             wrong = differing_counts(manifest.resources, counts)
             if wrong:
-                raise FailedDrill(f"other numbers of keys than in the manifest: {wrong}", hint=NEW_BACKUP)
+                raise FailedDrill(f"the key counts differ from the manifest: {wrong}", hint=NEW_BACKUP)
         with step("Start the API server"):
             unread = drop_kms_objects(etcd, backup.files, listener)
             api = stack.enter_context(run_api_server(box, etcd, backup.files))
@@ -395,7 +395,7 @@ def run_drill(options: DrillOptions, listener: Listener) -> DrillResult:
     result = DrillResult(
         seconds=round(time.monotonic() - began, 2),
         revision=manifest.revision,
-        hash=found,
+        hash=kv_hash,
         keys=sum(counts.values()),
         resources=len(counts),
         secrets=secrets,
@@ -409,24 +409,24 @@ def run_drill(options: DrillOptions, listener: Listener) -> DrillResult:
 
 
 def note_check(store: Store, manifest: Manifest, listener: Listener, drill: DrillResult | None = None) -> None:
-    """Note in the store that a backup is sound; one that cannot be written to does not make it less so."""
+    """Record in the backup location that a backup passed. A read-only location does not fail the check."""
     at, by = now(), user_and_host()
     try:
         record_check(store, manifest, Verification(at, by), Verification(at, by, drill) if drill else None)
     except StoreError as error:
-        listener.say(f"This check is not recorded in the store: {error}")
+        listener.say(f"Cannot record this check in the backup location: {error}")
 
 
 NEW_BACKUP = "Do not restore from it. Take a new backup, and check the cluster: cpkit health"
 
 
 def require_useful_keys(backup: VerifiedBackup) -> None:
-    """Fail if the backup lacks a key that a restore needs, or if a CA does not fit its key."""
+    """Fail if the backup lacks a key that a restore needs, or if a CA does not match its key."""
     missing = missing_keys(backup)
     if missing:
         raise FailedDrill(
             f"the backup lacks {', '.join(missing)}, so no cluster can be restored from it alone",
-            hint="It was taken without encryption. Take an encrypted one: cpkit backup etcd --recipient age1…",
+            hint="Unencrypted backups have no private keys. Take an encrypted one: cpkit backup etcd --recipient age1…",
         )
     try:
         require_matching_keys(key_files(backup))
@@ -435,42 +435,42 @@ def require_useful_keys(backup: VerifiedBackup) -> None:
 
 
 def compare_hash(manifest: Manifest, etcd: MemberClient) -> int | None:
-    """Compare HashKV with that of the member the snapshot came from, or else of any; None if there is none."""
-    known = sorted(manifest.hashes, key=lambda each: each.node != manifest.source.node)
+    """Compare HashKV with the manifest's hash, preferably the source member's. Return None if it has none."""
+    known = sorted(manifest.hashes, key=lambda recorded: recorded.node != manifest.source.node)
     if not known:
         return None
     expected: Hash = known[0]
     answer = etcd.hash_kv(expected.revision)
     if answer.compact_revision < expected.compacted:
-        # The member compacted after its snapshot had begun; a hash covers only what is left.
+        # The member compacted after the snapshot began, and a hash covers only the remaining revisions.
         etcd.compact(expected.compacted)
         answer = etcd.hash_kv(expected.revision)
     if answer.hash != expected.hash:
         raise FailedDrill(
-            f"HashKV at revision {expected.revision} is {answer.hash:08x}, and was {expected.hash:08x} on "
+            f"HashKV at revision {expected.revision} is {answer.hash:08x}, but was {expected.hash:08x} on "
             f"{expected.node} when the backup was taken",
             hint=NEW_BACKUP,
         )
     return answer.hash
 
 
-def differing_counts(expected: Mapping[str, int] | None, found: Mapping[str, int]) -> str:
-    """Name up to three resources that have another number of keys than expected; "" if none has."""
-    names = [] if expected is None else sorted({*expected, *found})
-    pairs = {name: (found.get(name, 0), (expected or {}).get(name, 0)) for name in names}
+def differing_counts(expected: Mapping[str, int] | None, actual: Mapping[str, int]) -> str:
+    """List up to three resources whose key count is not as expected, or return ""."""
+    names = [] if expected is None else sorted({*expected, *actual})
+    pairs = {name: (actual.get(name, 0), (expected or {}).get(name, 0)) for name in names}
     wrong = [f"{name} {here} of {there}" for name, (here, there) in pairs.items() if here != there]
     return ", ".join(wrong[:3]) + (f" and {len(wrong) - 3} more" if len(wrong) > 3 else "")
 
 
 def _read_objects(box: Sandbox, secrets: int) -> int:
-    """List every object of every kind, so that all are decrypted; returns the number of Secrets."""
+    """List every object of every kind, which decrypts them all. Return the number of Secrets."""
     resources = box.kubectl("api-resources", "--verbs=list", "--output=name").stdout.split()
     names = ",".join(name for name in resources if name != "componentstatuses")
     done = box.kubectl("get", names, "--all-namespaces", "--no-headers")
     if done.returncode:
         reasons = [line for line in done.stderr.splitlines() if line and not line.startswith("Warning:")]
         raise FailedDrill(f"the restored API cannot read all objects: {reasons[0]}")
-    found = len(re.findall(r"^\S+ +secret/", done.stdout, re.MULTILINE))
-    if found != secrets:
-        raise FailedDrill(f"{found} of {secrets} Secrets can be read", hint=NEW_BACKUP)
-    return found
+    readable = len(re.findall(r"^\S+ +secret/", done.stdout, re.MULTILINE))
+    if readable != secrets:
+        raise FailedDrill(f"{readable} of {secrets} Secrets can be read", hint=NEW_BACKUP)
+    return readable

@@ -20,10 +20,10 @@ def test_a_machine_without_kubernetes_is_refused_and_nothing_is_written(
     way = ("--user", getpass.getuser(), "--key", str(server.key))
     options = f"-o Port={server.port} -o UserKnownHostsFile={known}"
     # Other tests may run an API server on this machine.
-    refusal = "cp1: (no kube-apiserver runs on it|kube-apiserver runs as a service)"
+    refusal = "cp1: (kube-apiserver is not running on this host|kube-apiserver runs as a service)"
     with pytest.raises(Refused, match=refusal) as caught:
         invoke(adopt_app, "prod", "--host", "cp1=127.0.0.1", *way, "--ssh-args", options)
-    assert "nothing was changed on any machine" in caught.value.hint
+    assert "nothing was changed on any host" in caught.value.hint
     assert [*working_directory.iterdir()] == [known]
 
 

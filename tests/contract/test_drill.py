@@ -140,7 +140,7 @@ def test_what_a_kms_has_encrypted_is_left_out_and_counted(drills: Drills) -> Non
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)[0]["drill"]
     assert (result["secrets"], result["unread"]) == (1, 1)
-    assert "the cluster's KMS has encrypted them" in done.stderr
+    assert "encrypted by the cluster's KMS" in done.stderr
 
 
 def test_a_backup_of_schema_1_is_drilled_too(drills: Drills) -> None:

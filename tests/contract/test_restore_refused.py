@@ -128,15 +128,15 @@ def test_wrong_keys_and_stores_are_refused(make: Make, tmp_path: Path) -> None:
     make_identity(tmp_path / "other.key")
     stored.expect_refusal(Exit.REFUSED, "does not decrypt", "--identity", str(tmp_path / "other.key"))
     stored.expect_refusal(Exit.USAGE, "not found in", "--store", str(empty))
-    stored.expect_refusal(Exit.USAGE, "holds no backup of lab", "--store", str(empty), name="latest")
+    stored.expect_refusal(Exit.USAGE, "has no backup of lab", "--store", str(empty), name="latest")
     stored.expect_refusal(Exit.USAGE, "no backup location", "--store", "")
 
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"cluster": "other"}, "the backup is of other, on cp1"),
-        ({"kubernetes": "1.35.4"}, "the backup was taken of Kubernetes 1.35.4"),
+        ({"cluster": "other"}, "the backup is from other, on cp1"),
+        ({"kubernetes": "1.35.4"}, "the backup is from Kubernetes 1.35.4"),
         (
             {"files": {name: data for name, data in PARTS.items() if name != "encryption.yaml"}},
             "the backup lacks the encryption keys, so no Secret could be read",

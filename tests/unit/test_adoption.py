@@ -58,24 +58,24 @@ def without(machine: Machine, component: str) -> Machine:
 @pytest.mark.parametrize(
     ("machine", "text"),
     [
-        (replace(CP1, tool="k3s"), "it belongs to a cluster of k3s"),
-        (replace(CP1, installed_by_cpkit=True), "it belongs to a cluster that cpkit has installed"),
-        (without(CP1, "kube-apiserver"), "no kube-apiserver runs on it"),
+        (replace(CP1, tool="k3s"), "the host belongs to a k3s cluster"),
+        (replace(CP1, installed_by_cpkit=True), "the host belongs to a cpkit-managed cluster"),
+        (without(CP1, "kube-apiserver"), "kube-apiserver is not running on this host"),
         (
             given(CP1, "kube-apiserver", "--etcd-servers=http://10.203.2.41:2379"),
-            "its API server uses etcd without TLS, or by IPv6: http://10.203.2.41:2379",
+            "the API server connects to etcd without TLS, or over IPv6: http://10.203.2.41:2379",
         ),
-        (given(CP1, "kube-apiserver", pod=False), "kube-apiserver runs as a service, and not as a static Pod"),
+        (given(CP1, "kube-apiserver", pod=False), "kube-apiserver runs as a service, not as a static Pod"),
         (
             replace(given(CP1, "kube-apiserver", "--etcd-servers-overrides=/events#a,/secrets#b"), host_etcd=True),
-            "its API server uses a second etcd, which no backup would have: /events#a,/secrets#b",
+            "the API server uses a second etcd, which backups would not include: /events#a,/secrets#b",
         ),
         (
             given(CP1, "kube-apiserver", "--client-ca-file=/var/lib/minikube/certs/ca.crt"),
-            "its keys are in another place: kube-apiserver has --client-ca-file=/var/lib/minikube/certs/ca.crt",
+            "unsupported directory: kube-apiserver has --client-ca-file=/var/lib/minikube/certs/ca.crt",
         ),
-        (replace(CP1, api_error="HTTP 401"), "its API server does not answer the administrator: HTTP 401"),
-        (replace(CP1, member=Member(error="timed out")), "its etcd member does not answer: timed out"),
+        (replace(CP1, api_error="HTTP 401"), "cannot query the API server with admin.conf: HTTP 401"),
+        (replace(CP1, member=Member(error="timed out")), "the etcd member is not responding: timed out"),
     ],
 )
 def test_what_cpkit_cannot_look_after_is_refused_by_name(machine: Machine, text: str) -> None:
@@ -131,8 +131,8 @@ def test_members_and_nodes_must_match_by_address() -> None:
     cluster = replace(CLUSTER, nodes=(*CLUSTER.nodes, new))
     found = [*refusals.refuse_unmatched(cluster, (*ROWS, gone))]
     assert [each.text for each in found] == [
-        "no Node has the address of etcd member cp9, 10.203.2.19",
-        "the control-plane node cp2, 10.203.2.12, has no etcd member",
+        "no node has the address of etcd member cp9 (10.203.2.19)",
+        "control-plane node cp2 (10.203.2.12) has no etcd member",
     ]
     assert "etcdctl member remove b2" in found[0].hint
 
@@ -146,8 +146,8 @@ def test_a_node_without_its_label_is_part_of_the_control_plane() -> None:
     ("services", "addresses", "text"),
     [
         ("10.96.0.0/12,fd00:1::/108", ("10.203.2.11", "fd00::11"), None),
-        ("fd00:1::/108,10.96.0.0/12", ("10.203.2.11",), "its Services have IPv6 addresses first"),
-        ("10.96.0.0/12", ("fd00::11", "10.203.2.11"), "its first address is not IPv4: fd00::11"),
+        ("fd00:1::/108,10.96.0.0/12", ("10.203.2.11",), "the primary Service CIDR is IPv6"),
+        ("10.96.0.0/12", ("fd00::11", "10.203.2.11"), "the primary address is not IPv4: fd00::11"),
     ],
 )
 def test_ipv6_may_only_come_second(services: str, addresses: tuple[str, ...], text: str | None) -> None:
@@ -160,10 +160,10 @@ def test_ipv6_may_only_come_second(services: str, addresses: tuple[str, ...], te
     ("change", "text"),
     [
         (lambda cp2: cp2, "has the address 10.203.2.12"),
-        (lambda cp2: replace(cp2, authority="another"), "it has another CA"),
+        (lambda cp2: replace(cp2, authority="another"), "ca.crt differs from the first node's"),
         (
             lambda cp2: replace(cp2, member=replace(cp2.member, cluster="7")),
-            "serves cluster 7, and not 97511f3788c50dcb",
+            "etcd cluster 7, not 97511f3788c50dcb",
         ),
     ],
 )
@@ -191,7 +191,7 @@ def test_an_inventory_holds_what_differs_from_cpkits_own_clusters() -> None:
     assert not {"advertise-address", "etcd-servers", "tls-cert-file", "service-cluster-ip-range"} & flags.keys()
     assert found.values["kubelet_config"]["staticPodPath"] == "/etc/kubernetes/manifests"
     assert "logging" not in found.values["kubelet_config"]
-    assert found.lost == ("kube-proxy: kubeadm has installed none, and cpkit would",)
+    assert found.lost == ("kube-proxy: kubeadm did not install it, but cpkit would",)
 
 
 def test_what_has_no_place_in_an_inventory_is_named() -> None:
@@ -208,9 +208,9 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
         "kube-apiserver: --tls-sni-cert-key several times: a,b and c,d",
         "kube-apiserver: HTTPS_PROXY in its environment",
         "kubelet: --cloud-provider=external",
-        "kube-apiserver: the file of --encryption-provider-config=/etc/kubernetes/enc.yaml",
-        "kube-controller-manager on cp2 alone: --node-monitor-period=2s",
-        "the cluster's DNS: its address is 10.96.0.3, and would be 10.96.0.10",
+        "kube-apiserver: the file in --encryption-provider-config=/etc/kubernetes/enc.yaml",
+        "kube-controller-manager only on cp2: --node-monitor-period=2s",
+        "cluster DNS: its address is 10.96.0.3, but cpkit would use 10.96.0.10",
     )
     assert found.values["kube_proxy_config"] == {"mode": "iptables"}
     assert found.values["kube_apiserver_extra_args"]["service-account-issuer"] == "https://new.example"
@@ -275,8 +275,8 @@ def test_an_old_cluster_with_the_endpoint_on_a_node_gives_a_valid_inventory() ->
     assert cluster.spec.model_dump(mode="json")["kubelet_config"] == settings.values["kubelet_config"]
     assert [*notes_on(machines, CLUSTER, request, EXPIRES - 300 * DAY)] == [
         "etcd has 2 members, which tolerate no more failures than 1",
-        "etcd 3.5.15 is older than 3.6.11, which an upgrade to etcd 3.7 needs",
-        "the endpoint 10.203.2.11 is cp1 itself: without that machine, clients do not reach the API",
+        "etcd 3.5.15 is older than 3.6.11, the minimum for an upgrade to etcd 3.7",
+        "the endpoint 10.203.2.11 is node cp1 itself: if that node is down, clients cannot reach the API",
     ]
 
 
@@ -284,15 +284,15 @@ def test_certificates_that_expire_soon_are_named() -> None:
     request = InitRequest("prod", (), (), "10.203.2.100")
     assert not [*notes_on({"cp1": CP1}, CLUSTER, request, EXPIRES - 300 * DAY)]
     (text,) = notes_on({"cp1": CP1}, CLUSTER, request, EXPIRES - 65 * DAY)
-    assert text == "certificates of cp1 expire in 65 days: renew them with cpkit rotate-certs"
+    assert text == "certificates on cp1 expire in 65 days: renew them with cpkit rotate-certs"
 
 
 def test_other_tools_that_change_the_same_nodes_are_named() -> None:
     renewed = replace(CP1, renewers=("/etc/cron.d/certs",))
     cluster = replace(CLUSTER, managers=("kured",))
     assert [*notes_on({"cp1": renewed}, cluster, InitRequest("prod", (), (), "x"), EXPIRES - 300 * DAY)] == [
-        "something else renews certificates on cp1 as well: /etc/cron.d/certs",
-        "kured acts on the same nodes: pause it before cpkit changes them",
+        "another tool also renews certificates on cp1: /etc/cron.d/certs",
+        "kured also manages these nodes: pause it before cpkit changes them",
     ]
 
 
@@ -309,4 +309,4 @@ def test_what_the_next_upgrade_would_undo_is_what_kubeadm_shows() -> None:
 def test_a_node_without_kubeadm_is_named() -> None:
     silent = replace(CP1, difference=Difference(error="kubeadm is not installed"))
     (text,) = notes_on({"cp1": silent}, CLUSTER, InitRequest("prod", (), (), "x"), EXPIRES - 300 * DAY)
-    assert text == "what kubeadm's next upgrade would undo on cp1 is unknown: kubeadm is not installed"
+    assert text == "cannot determine what kubeadm's next upgrade would undo on cp1: kubeadm is not installed"

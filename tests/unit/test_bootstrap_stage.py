@@ -53,7 +53,7 @@ def test_an_even_number_of_running_members_is_warned_of() -> None:
 def test_a_difference_between_members_and_inventory_is_refused_with_the_command_to_run() -> None:
     with pytest.raises(Refused) as refused:
         bootstrap_stage(snapshot_with(lambda raw: raw["etcd"]["members"].pop()))
-    assert refused.value.hint == "Let it join: cpkit node add cp3"
+    assert refused.value.hint == "Add it to the cluster: cpkit node add cp3"
     with pytest.raises(Refused) as refused:
         bootstrap_stage(snapshot_with(lambda raw: raw["plan"]["control_plane"].pop("cp3")))
     assert "cpkit node remove cp3" in refused.value.hint

@@ -152,7 +152,7 @@ def test_a_member_at_another_address_is_known_by_its_name_and_an_unnamed_one_by_
     assert with_planned_members(moved, ["cp2"]).plan.control_plane["cp2"] == "10.203.0.12"
     with pytest.raises(Refused, match="etcd has a member cp2") as refused:
         refuse_unknown_members(moved)
-    assert refused.value.hint.endswith("if it is gone for good: cpkit node remove cp2")
+    assert refused.value.hint.endswith("if it is permanently lost: cpkit node remove cp2")
     still_serving = snapshot_with(
         at_new_address("cp2", OTHER), lambda raw: raw["etcd"]["servers"].append("10.203.0.12")
     )

@@ -46,8 +46,8 @@ def test_a_backup_is_of_other_machines_if_it_lacks_one_of_these(of: str, nodes: 
 
 def test_the_plan_warns_of_another_endpoint_and_of_the_old_cluster() -> None:
     text = format_other_machines(cluster(), manifest(OLD))
-    assert f"The endpoint was 10.9.0.9:6443 and is {cluster().endpoint}" in text
-    assert "make sure that nothing of the old one still runs" in text
+    assert f"The endpoint was 10.9.0.9:6443 and is now {cluster().endpoint}" in text
+    assert "make sure that the old cluster is completely stopped" in text
     assert "endpoint" not in format_other_machines(cluster(), manifest(OLD, endpoint=str(cluster().endpoint)))
     assert format_other_machines(cluster(), manifest(OWN)) == ""
 
@@ -67,7 +67,7 @@ def test_the_latest_backup_is_one_of_this_cluster(tmp_path: Path) -> None:
         put(old, "prod")
         with pytest.raises(NoSuchBackup) as other:
             choose_backup(store, LATEST, "lab")
-        assert "It holds backups of prod" in other.value.hint
+        assert "It has backups of prod" in other.value.hint
         put(own, "lab")
         assert choose_backup(store, LATEST, "lab").name == own
         assert choose_backup(store, old, "lab").name == old

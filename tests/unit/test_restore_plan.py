@@ -97,15 +97,15 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
         "older Kubernetes",
         {"kubernetes": "1.35.4"},
         {},
-        ("fail", "restore.kubernetes", "", "taken of Kubernetes 1.35.4"),
+        ("fail", "restore.kubernetes", "", "from Kubernetes 1.35.4"),
     ),
     (
         "newer Kubernetes",
         {"kubernetes": "1.37.2"},
         {},
-        ("fail", "restore.kubernetes", "", "taken of Kubernetes 1.37.2"),
+        ("fail", "restore.kubernetes", "", "from Kubernetes 1.37.2"),
     ),
-    ("unknown Kubernetes", {"kubernetes": ""}, {}, ("fail", "restore.kubernetes", "", "does not record a version")),
+    ("unknown Kubernetes", {"kubernetes": ""}, {}, ("fail", "restore.kubernetes", "", "does not record its Kubernetes version")),
     ("older etcd", {"etcd": "3.5.26"}, {}, ("fail", "restore.etcd", "", "etcd 3.5.26, the inventory")),
     ("newer etcd", {"etcd": "3.7.3"}, {}, ("fail", "restore.etcd", "", "etcd 3.7.3, the inventory")),
     (
@@ -124,19 +124,19 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
         "another CA",
         {},
         {"cp2": node_facts(digests=DIGESTS | {"/etc/kubernetes/pki/ca.crt": "0" * 64})},
-        ("fail", "restore.keys", "cp2", "/etc/kubernetes/pki/ca.crt is another certificate than in the backup"),
+        ("fail", "restore.keys", "cp2", "/etc/kubernetes/pki/ca.crt differs from the certificate in the backup"),
     ),
     (
         "another key",
         {},
         {"cp2": node_facts(digests=DIGESTS | {"/etc/kubernetes/pki/etcd/ca.key": "0" * 64})},
-        ("fail", "restore.keys", "cp2", "/etc/kubernetes/pki/etcd/ca.key is another key than in the backup"),
+        ("fail", "restore.keys", "cp2", "/etc/kubernetes/pki/etcd/ca.key differs from the key in the backup"),
     ),
     (
         "another encryption key",
         {},
         {"cp3": node_facts(digests=DIGESTS | {ENCRYPTION: "0" * 64})},
-        ("fail", "restore.keys", "cp3", "so its Secrets could not be read"),
+        ("fail", "restore.keys", "cp3", "so the restored Secrets could not be read"),
     ),
     (
         "too little disk",
@@ -148,7 +148,7 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
         "too little room for the snapshot",
         {},
         {"cp1": node_facts(snapshot_disk=Disk(device=2, free=SIZE))},
-        ("fail", "restore.disk", "cp1", "100 MiB free on the disk of /var/lib/cpkit, 228 MiB needed"),
+        ("fail", "restore.disk", "cp1", "100 MiB free on the disk with /var/lib/cpkit, 228 MiB needed"),
     ),
     (
         "unreachable node",
@@ -243,10 +243,10 @@ def test_disk_space_that_an_interrupted_run_has_used_is_not_required_again() -> 
 def test_a_lost_node_is_left_out_while_the_others_are_a_majority() -> None:
     assert [node.name for node in cluster_without_lost(cluster(), frozenset({"cp2"})).control_plane] == ["cp1", "cp3"]
     assert cluster_without_lost(cluster(), frozenset()) == cluster()
-    with pytest.raises(Refused, match="without cp1 and cp2 no majority of the 3"):
+    with pytest.raises(Refused, match="without cp1 and cp2, no majority of the 3"):
         cluster_without_lost(cluster(), frozenset({"cp1", "cp2"}))
     four = replace(cluster(), control_plane=(*cluster().control_plane, replace(cluster().control_plane[0], name="cp4")))
-    with pytest.raises(Refused, match="without cp3 and cp4 no majority of the 4"):  # the others could be one, too
+    with pytest.raises(Refused, match="without cp3 and cp4, no majority of the 4"):  # the others could be one, too
         cluster_without_lost(four, frozenset({"cp3", "cp4"}))
     with pytest.raises(UsageError, match="'cp9' is not a control-plane node"):
         cluster_without_lost(cluster(), frozenset({"cp9"}))
@@ -343,7 +343,7 @@ def test_the_plan_shows_what_is_undone_and_each_nodes_stage() -> None:
     def plan(facts: dict[str, RestoreFacts]) -> str:
         return format_plan(cluster(), options, CheckedRestore(backup(), facts, restore_in_progress(facts), (), 1))
 
-    assert "Everything written since 2031-05-06 07:08:09 UTC is undone" in plan(facts_with())
+    assert "All writes since 2031-05-06 07:08:09 UTC will be lost" in plan(facts_with())
     assert "12 keys" in plan(facts_with())
     assert "cp2  reached stage switched" in plan(facts_with(cp2=at_stage("switched")))
 
@@ -439,7 +439,7 @@ def test_settings_that_the_data_depends_on_must_match() -> None:
 
     assert found("10.96.0.0/12") == []
     assert found("10.7.0.0/16") == [
-        "the backup's API server had --service-cluster-ip-range=10.7.0.0/16, the inventory sets 10.96.0.0/12"
+        "the backup's API server had --service-cluster-ip-range=10.7.0.0/16, but the inventory has 10.96.0.0/12"
     ]
 
 

@@ -1,4 +1,4 @@
-"""What an inventory holds of a running cluster: where it differs from cpkit's own, and what has no place there."""
+"""Translate a running cluster's settings into inventory variables, and list those that have no variable."""
 
 import json
 import re
@@ -30,7 +30,7 @@ ROLES = {
     "kube-controller-manager": "kube_controller_manager",
     "kube-scheduler": "kube_scheduler",
 }
-# Variables that hold a flag of etcd, and what etcd does without the flag.
+# Variable -> the etcd flag that it sets, and etcd's default.
 ETCD = {
     "etcd_data_dir": ("data-dir", "/var/lib/etcd"),
     "etcd_quota_backend_bytes": ("quota-backend-bytes", str(2 << 30)),
@@ -38,68 +38,68 @@ ETCD = {
     "etcd_heartbeat_interval_ms": ("heartbeat-interval", "100"),
     "etcd_election_timeout_ms": ("election-timeout", "1000"),
 }
-ONLY_AT_FIRST = re.compile("initial-(cluster|election)|force-new-cluster")  # read by etcd until it has data
+ONLY_AT_FIRST = re.compile("initial-(cluster|election)|force-new-cluster")  # etcd ignores these once it has data
 OF_KUBESPRAY = re.compile("name|(peer-)?(cert|key|trusted-ca)-file|etcd-(ca|cert|key)file")
 KUBELET = {"config", "kubeconfig", "bootstrap-kubeconfig", "container-runtime-endpoint", "pod-infra-container-image"}
-ISSUER = "service-account-issuer"  # the first signs tokens, and an inventory has a variable for the others
-FILE = re.compile("(file|config)$")  # flags that name a file with more settings
+ISSUER = "service-account-issuer"  # the first value issues tokens; the others go in kube_apiserver_earlier_issuers
+FILE = re.compile("(file|config)$")  # flags that point to a file with more settings
 REFERENCE = re.compile(r"\{\{ (\w+)(?: \| cpkit_host_port\((\d+)\))? \}\}")
-LONGEST = 100  # characters of a value that are shown
+LONGEST = 100  # maximum characters shown for a value
 NOTHING: tuple[object, ...] = (None, "", "0", "0s", {}, [])
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The variables of an inventory, and what has no place in one."""
+    """The inventory's variables, and the settings that an inventory cannot represent."""
 
     values: Mapping[str, Any]
     lost: tuple[str, ...]
 
 
 def endpoint_of(machine: Machine, cluster: FoundCluster) -> str:
-    """HOST or HOST:PORT that clients use: the administrator's, unless that is good on the node alone."""
-    found = machine.endpoint.removeprefix("https://").rstrip("/")
-    if found.partition(":")[0] in {"127.0.0.1", "localhost", ""}:
-        found = str(_parse(cluster.kubeadm).get("controlPlaneEndpoint") or machine.address)
-    return found.removesuffix(f":{API_PORT}")
+    """Return the API endpoint as HOST or HOST:PORT. It comes from admin.conf, unless that uses localhost."""
+    endpoint = machine.endpoint.removeprefix("https://").rstrip("/")
+    if endpoint.partition(":")[0] in {"127.0.0.1", "localhost", ""}:
+        endpoint = str(_parse(cluster.kubeadm).get("controlPlaneEndpoint") or machine.address)
+    return endpoint.removesuffix(f":{API_PORT}")
 
 
 def settings_of(machines: Mapping[str, Machine], cluster: FoundCluster) -> Settings:
-    """The settings of a cluster. What differs between its nodes has no place, as an inventory has one value for all."""
+    """Derive a cluster's variables. Settings that differ between nodes are lost, because variables are shared."""
     first = next(iter(machines.values()))
     values = _of_cluster(first) | _of_etcd(first)
     values["cluster_extra_sans"] = _extra_names(machines, cluster, values)
     values["cluster_external_etcd"] = external_members(first, cluster)
     lost = [*_beside_flags(machines)]
     for component, role in ROLES.items():
-        found = {name: _deviations(component, name, machine, values) for name, machine in machines.items()}
-        common = set.intersection(*(set(each.items()) for each in found.values()))
+        by_node = {name: _deviations(component, name, machine, values) for name, machine in machines.items()}
+        common = set.intersection(*(set(flags.items()) for flags in by_node.values()))
         values[f"{role}_extra_args"] = dict(sorted(common))
-        for name, each in found.items():
-            lost += [f"{component} on {name} alone: {_flag(*item)}" for item in sorted({*each.items()} - common)]
+        for name, flags in by_node.items():
+            lost += [f"{component} only on {name}: {_flag(*item)}" for item in sorted({*flags.items()} - common)]
         lost += [
-            f"{component}: the file of --{flag}={path}" for flag, path in sorted(common) if path and FILE.search(flag)
+            f"{component}: the file in --{flag}={path}" for flag, path in sorted(common) if path and FILE.search(flag)
         ]
     values["kube_apiserver_audit_policy"] = first.audit_policy
     values["kubelet_config"] = _beyond("kubelet", first.kubelet, values)
     values["kube_proxy_config"] = _beyond("kube_proxy", cluster.kube_proxy, values)
     if cluster.kube_proxy:
-        values["kube_proxy_config"].setdefault("mode", "iptables")  # what kube-proxy takes none for
+        values["kube_proxy_config"].setdefault("mode", "iptables")  # kube-proxy's default
     lost += _without_place(cluster, values)
     for name, key in _unfit(values):
         value = (values[name] if key else values).pop(key or name)
         lost.append(f"{name}: {key and f'{key}: '}{json.dumps(value)[:LONGEST]}")
     variables = variables_schema()["properties"]
-    held = {name: value for name, value in values.items() if value != variables[name].get("default")}
-    return Settings({name: value for name, value in held.items() if value not in ([], "")}, tuple(lost))
+    changed = {name: value for name, value in values.items() if value != variables[name].get("default")}
+    return Settings({name: value for name, value in changed.items() if value not in ([], "")}, tuple(lost))
 
 
 def _without_place(cluster: FoundCluster, values: Mapping[str, Any]) -> Iterator[str]:
-    """What cpkit would install in another way, whatever an inventory says."""
+    """Yield what cpkit would install differently, regardless of the inventory."""
     if not cluster.kube_proxy:
-        yield "kube-proxy: kubeadm has installed none, and cpkit would"
+        yield "kube-proxy: kubeadm did not install it, but cpkit would"
     if cluster.dns not in {"", _dns_address(values)}:
-        yield f"the cluster's DNS: its address is {cluster.dns}, and would be {_dns_address(values)}"
+        yield f"cluster DNS: its address is {cluster.dns}, but cpkit would use {_dns_address(values)}"
 
 
 def _dns_address(values: Mapping[str, Any]) -> str:
@@ -107,7 +107,7 @@ def _dns_address(values: Mapping[str, Any]) -> str:
 
 
 def _unfit(values: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The values that an inventory would reject: the variable, and the key if only one entry of a mapping is wrong."""
+    """List the values that validation rejects, as the variable and, for one bad entry of a mapping, its key."""
     rejected: list[tuple[str, str]] = []
     try:
         ClusterSpec.model_validate({"cluster_name": "x", "cluster_endpoint": "x", **values})
@@ -124,20 +124,20 @@ def _of_cluster(machine: Machine) -> dict[str, Any]:
     server, manager = machine.process("kube-apiserver"), machine.process("kube-controller-manager")
     services = server.flag("service-cluster-ip-range") if server else ""
     pods = manager.flag("cluster-cidr") if manager else ""
-    found: dict[str, Any] = {
+    values: dict[str, Any] = {
         "cluster_layout": machine.layout.name,
         "cluster_kubernetes_version": machine.version,
         "cluster_etcd_version": machine.member.version,
         "cluster_emulated_version": server.flag("emulated-version").removeprefix("kube=") if server else "",
         "cluster_service_cidr": services.partition(",")[0] or "10.96.0.0/12",
         "cluster_pod_cidr": pods.partition(",")[0],
-        "cluster_pod_network": "none",  # whatever connects Pods there is not cpkit's
+        "cluster_pod_network": "none",  # cpkit does not manage the CNI plugin
         "cluster_dns_domain": _parse(machine.kubelet).get("clusterDomain", ""),
         "kube_apiserver_earlier_issuers": [*server.flags.get(ISSUER, ())[1:]] if server else [],
     }
     if (leaf := certificate_from_pem(machine.certificate)) and (authority := certificate_from_pem(machine.authority)):
-        found |= {"pki_key_type": _kind(leaf), "pki_leaf_days": _days(leaf), "pki_ca_days": _days(authority)}
-    return {name: value for name, value in found.items() if value}
+        values |= {"pki_key_type": _kind(leaf), "pki_leaf_days": _days(leaf), "pki_ca_days": _days(authority)}
+    return {name: value for name, value in values.items() if value}
 
 
 def _of_etcd(machine: Machine) -> dict[str, Any]:
@@ -148,7 +148,7 @@ def _of_etcd(machine: Machine) -> dict[str, Any]:
 
 
 def _extra_names(machines: Mapping[str, Machine], cluster: FoundCluster, values: Mapping[str, Any]) -> list[str]:
-    """The names in certificates of API servers beyond those that cpkit gives them anyway."""
+    """Return the SANs of the API server certificates, apart from those that cpkit adds by default."""
     service = "kubernetes.default.svc"
     usual = {
         "kubernetes",
@@ -159,8 +159,8 @@ def _extra_names(machines: Mapping[str, Machine], cluster: FoundCluster, values:
     usual |= {str(IPv4Network(values["cluster_service_cidr"])[1]), "localhost", "127.0.0.1"}
     usual |= {endpoint_of(machine, cluster).partition(":")[0] for machine in machines.values()}
     usual |= {word for node in cluster.nodes for word in (node.name, *node.addresses)}
-    held = [certificate_from_pem(machine.certificate) for machine in machines.values()]
-    names = dict.fromkeys(name for certificate in held if certificate for name in sans_of(certificate))
+    certificates = [certificate_from_pem(machine.certificate) for machine in machines.values()]
+    names = dict.fromkeys(name for certificate in certificates if certificate for name in sans_of(certificate))
     return [name for name in names if name not in usual]
 
 
@@ -180,8 +180,8 @@ def _days(certificate: x509.Certificate) -> int:
 
 @cache
 def _variables_of(role: str) -> dict[str, Any]:
-    found: dict[str, Any] = YAML(typ="safe").load(ansible_root() / "roles" / role / "vars" / "main.yml")
-    return found
+    variables: dict[str, Any] = YAML(typ="safe").load(ansible_root() / "roles" / role / "vars" / "main.yml")
+    return variables
 
 
 def _filled(template: Any, variables: Mapping[str, Any]) -> Any:
@@ -196,7 +196,7 @@ def _filled(template: Any, variables: Mapping[str, Any]) -> Any:
 
 
 def _deviations(component: str, name: str, machine: Machine, values: Mapping[str, Any]) -> dict[str, str]:
-    """The flags of a process that cpkit would not give it; those that it lacks are switched off by an empty value."""
+    """Return the flags that differ from cpkit's own. An empty value removes a flag that the process lacks."""
     process, role = machine.process(component), ROLES[component]
     if not process:
         return {}
@@ -205,20 +205,20 @@ def _deviations(component: str, name: str, machine: Machine, values: Mapping[str
     known |= {"etcd__pki": f"{pki}/etcd", "kube_apiserver__pki": pki, "kube_controller_manager__pki": pki}
     own: dict[str, str] = _filled(_variables_of(role)[f"{role}__args"], known)
     elsewhere = {flag for flag, _ in ETCD.values()} if component == "etcd" else {"emulated-version"}
-    if machine.host_etcd:  # its layout says how members are called, and where their keys are
+    if machine.host_etcd:  # the layout determines the member names and the key paths
         elsewhere |= {flag for flag in own if OF_KUBESPRAY.fullmatch(flag)}
-    if machine.audit_policy:  # the inventory has its text
+    if machine.audit_policy:  # the inventory has the policy itself
         elsewhere.add("audit-policy-file")
     if component in ("kube-controller-manager", "kube-scheduler"):  # kubeadm keeps their keys in other files
         elsewhere |= {flag for flag, text in own.items() if text.startswith("/")}
-    given = {flag: texts[0] for flag, texts in process.flags.items() if len(texts) == 1 or flag == ISSUER}
-    found = {flag: text for flag, text in given.items() if not _same(text, own.get(flag, ""))}
-    found |= {flag: "" for flag in own if flag not in process.flags}
-    return {flag: text for flag, text in found.items() if flag not in elsewhere and not ONLY_AT_FIRST.match(flag)}
+    actual = {flag: texts[0] for flag, texts in process.flags.items() if len(texts) == 1 or flag == ISSUER}
+    deviations = {flag: text for flag, text in actual.items() if not _same(text, own.get(flag, ""))}
+    deviations |= {flag: "" for flag in own if flag not in process.flags}
+    return {flag: text for flag, text in deviations.items() if flag not in elsewhere and not ONLY_AT_FIRST.match(flag)}
 
 
 def _same(one: str, other: str) -> bool:
-    """Whether two flags say the same, in whatever order."""
+    """Whether two flag values are equal, ignoring the order of list items."""
     return sorted(one.split(",")) == sorted(other.split(","))
 
 
@@ -227,14 +227,14 @@ def _flag(name: str, value: str) -> str:
 
 
 def _beside_flags(machines: Mapping[str, Machine]) -> Iterator[str]:
-    """What no mapping of flags can hold, and on which nodes."""
-    found: dict[str, list[str]] = {}
+    """Yield the settings that a mapping of flags cannot represent, and their nodes."""
+    nodes_by_text: dict[str, list[str]] = {}
     for name, machine in machines.items():
         for component in (*ROLES, "kubelet"):
             process = machine.process(component)
             for text in _beside(component, process) if process else ():
-                found.setdefault(text, []).append(name)
-    for text, names in found.items():
+                nodes_by_text.setdefault(text, []).append(name)
+    for text, names in nodes_by_text.items():
         yield text if len(names) == len(machines) else f"{text}, on {join(names)}"
 
 
@@ -252,23 +252,23 @@ def _beside(component: str, process: Process) -> Iterator[str]:
 
 
 def _parse(text: str) -> dict[str, Any]:
-    found = YAML(typ="safe").load(text) if text else {}
-    return found if isinstance(found, dict) else {}
+    document = YAML(typ="safe").load(text) if text else {}
+    return document if isinstance(document, dict) else {}
 
 
 def _beyond(role: str, text: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of a configuration that cpkit would not write by itself."""
+    """Return the fields of a configuration file that differ from cpkit's defaults."""
     known = {**values, "kubelet__pki": PKI, "cluster__dns_address": _dns_address(values)}
     own = _filled(_variables_of(role)[f"{role}__defaults"], known)
-    found = _filled_in(_parse(text))
-    if not any(found.get("logging", {}).values()):
-        found.pop("logging", None)
-    return {name: value for name, value in found.items() if value != own.get(name)}
+    fields = _filled_in(_parse(text))
+    if not any(fields.get("logging", {}).values()):
+        fields.pop("logging", None)
+    return {name: value for name, value in fields.items() if value != own.get(name)}
 
 
 def _filled_in(value: Any) -> Any:
-    """A configuration without the fields that are there only because its type has them."""
+    """Remove the empty fields that serialization adds to a configuration."""
     if not isinstance(value, dict):
         return value
-    found = {name: _filled_in(each) for name, each in value.items()}
-    return {name: each for name, each in found.items() if each not in NOTHING}
+    fields = {name: _filled_in(item) for name, item in value.items()}
+    return {name: item for name, item in fields.items() if item not in NOTHING}

@@ -1,4 +1,4 @@
-"""Have kubeadm make a cluster of a lab's machines, from the binaries in cpkit's cache."""
+"""Create a kubeadm cluster on a lab's hosts, from the binaries in cpkit's cache."""
 
 import time
 from pathlib import Path
@@ -30,22 +30,22 @@ from cpkit.ssh import connect
 from cpkit.versions import Version
 
 TIMEOUT = 600.0
-ANEW = "Begin with new machines: cpkit lab down NAME, then cpkit lab up NAME"
+START_OVER = "Start over with new hosts: cpkit lab down NAME, then cpkit lab up NAME"
 
 
 def make_kubeadm_cluster(lab: str, options: KubeadmOptions, listener: Listener) -> float:
-    """Make the cluster; return the seconds from `kubeadm init` until its Nodes and its DNS were ready."""
+    """Create the cluster. Return the seconds from `kubeadm init` until its nodes and DNS were ready."""
     cluster = load_inventory(inventory_dir(known_layout(lab).name))
     first, *others = nodes = (*cluster.control_plane, *cluster.workers)
     for node in nodes:
         if run_as_root(node, "find", "/etc", "-path", "/etc/cpkit", "-o", "-path", "/etc/kubernetes/*.conf"):
-            raise Refused("it is part of a cluster already", node=node.name, hint=ANEW)
-    with open_change(cluster, "lab-kubeadm", listener, hint=ANEW) as plays:
-        with plays.step("Install a runtime, programs and images"):
+            raise Refused("the host is already part of a cluster", node=node.name, hint=START_OVER)
+    with open_change(cluster, "lab-kubeadm", listener, hint=START_OVER) as plays:
+        with plays.step("Install the runtime, binaries, and images"):
             fetch_binaries(cluster, listener)
             _prepare(cluster, options)
         endpoint = (f"{cluster.endpoint.host}/32", "dev", "eth0")
-        run_as_root(first, "ip", "address", "replace", *endpoint)  # there is no balancer without the CA
+        run_as_root(first, "ip", "address", "replace", *endpoint)  # the load balancers need the CA first
         began = time.monotonic()
         with plays.step(f"kubeadm init on {first.name}"):
             run_as_root(first, "kubeadm", "init", f"--config={CONFIGURATION}", "--upload-certs")
@@ -63,7 +63,7 @@ def make_kubeadm_cluster(lab: str, options: KubeadmOptions, listener: Listener) 
 
 
 def adopt_options(lab: str) -> tuple[str, ...]:
-    """The options by which `cpkit adopt` reaches a lab."""
+    """Return the options that `cpkit adopt` needs to reach a lab."""
     return (
         *("--host", f"cp1={known_layout(lab).machine('cp1').address}"),
         *("--user", SSH_USER, "--key", str(lab_dir(lab) / KEY_NAME)),
@@ -72,7 +72,7 @@ def adopt_options(lab: str) -> tuple[str, ...]:
 
 
 def offer_version(cluster: Cluster, version: Version) -> None:
-    """Let static Pods start with a version, as if a registry had its images. Those that run go on with theirs."""
+    """Provide a version to static Pods as if a registry had its images. Running Pods keep their version."""
     binaries = ensure(version, cluster.spec.etcd)
     programs = [path_on_node(binaries[name].path) for name in COMPONENTS.values()]
     images = [f"{REGISTRY}/{name}:v{version}" for name in COMPONENTS.values()]
@@ -94,8 +94,8 @@ def _prepare(cluster: Cluster, options: KubeadmOptions) -> None:
     for name in ("pause.tar", "coredns.tar"):
         import_images(nodes, binaries[name].path)
     offer_version(cluster, cluster.spec.kubernetes)
-    with TemporaryDirectory() as folder:
-        archive = Path(folder, "etcd.tar")
+    with TemporaryDirectory() as directory:
+        archive = Path(directory, "etcd.tar")
         write_image(binaries["etcd"].path, Image(REGISTRY, "etcd", str(cluster.spec.etcd)), host_arch(), archive)
         for node in cluster.control_plane:
             run_as_root(node, *IMPORT, "-", stdin=archive.read_bytes())
@@ -111,15 +111,15 @@ def _connect_pods(cluster: Cluster) -> None:
 
 
 def write_file(node: Node, path: str, text: str) -> None:
-    """Write a file that is root's alone."""
+    """Write a file that only root can read."""
     run_as_root(node, "install", "-D", "--mode=600", "/dev/stdin", path, stdin=text.encode())
 
 
 def run_as_root(node: Node, *argv: str, stdin: bytes = b"") -> str:
-    """Run a command that must succeed, and return what it has printed."""
+    """Run a command that must succeed, and return its output."""
     with connect(node) as connection:
         done = connection.run(argv, stdin=stdin, sudo=True, timeout=TIMEOUT)
     if done.rc:
-        said = done.stderr.decode(errors="replace").strip()[-1000:]
-        raise CpkitError(f"{' '.join(argv[:2])} failed: {said}", node=node.name, hint=ANEW)
+        stderr = done.stderr.decode(errors="replace").strip()[-1000:]
+        raise CpkitError(f"{' '.join(argv[:2])} failed: {stderr}", node=node.name, hint=START_OVER)
     return done.stdout.decode(errors="replace")

@@ -1,4 +1,4 @@
-"""The files that a lab's machine gets before kubeadm makes it a node."""
+"""The files that a lab host needs before `kubeadm init` or `kubeadm join`."""
 
 import json
 import secrets
@@ -16,7 +16,7 @@ from cpkit.versions import version_table
 REGISTRY = "registry.k8s.io"
 PAUSE = f"{REGISTRY}/pause:{version_table().pause}"
 CONFIGURATION = "/root/kubeadm.yaml"
-# Static Pods have Kubernetes' programs mounted from here: images of them would be half a gigabyte.
+# Static Pods mount the Kubernetes binaries from here, because real images would take half a gigabyte.
 PROGRAMS = "/root/programs"
 COMPONENTS = {
     "apiServer": "kube-apiserver",
@@ -40,7 +40,7 @@ KUBELET = """\
 EnvironmentFile=-/var/lib/kubelet/kubeadm-flags.env
 ExecStart=/usr/bin/kubelet --config=/var/lib/kubelet/config.yaml --kubeconfig=/etc/kubernetes/kubelet.conf \
   --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf $KUBELET_KUBEADM_ARGS"""
-# A service, as its image would have to be a distribution with nft.
+# kube-proxy runs as a service, because its image would need a whole distribution with nft.
 KUBE_PROXY = """\
 ExecStartPre=sysctl --write net.ipv4.ip_forward=1
 ExecStart=/usr/bin/kube-proxy --kubeconfig=/etc/kubernetes/kubelet.conf --proxy-mode=nftables \
@@ -49,16 +49,16 @@ ExecStart=/usr/bin/kube-proxy --kubeconfig=/etc/kubernetes/kubelet.conf --proxy-
 
 @dataclass(frozen=True)
 class KubeadmOptions:
-    """Where a cluster is to differ from kubeadm's defaults, and the secrets by which its nodes join."""
+    """Overrides for kubeadm's defaults, and the secrets that nodes use to join."""
 
-    port: int = API_PORT  # of API servers, and without a balancer of the endpoint
-    settings: Mapping[str, Any] = field(default_factory=dict)  # of its ClusterConfiguration
+    port: int = API_PORT  # the API servers' port, and the endpoint's if there is no load balancer
+    settings: Mapping[str, Any] = field(default_factory=dict)  # fields of the ClusterConfiguration
     token: str = field(default_factory=lambda: f"{secrets.token_hex(3)}.{secrets.token_hex(8)}", repr=False)
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
 
 
 def node_files(cluster: Cluster, node: Node, options: KubeadmOptions) -> dict[str, str]:
-    """The files of a node by their paths. Pods are connected by a route to each other node."""
+    """Return a node's files by path. Pods are connected by a static route to each other node."""
     nodes = (*cluster.control_plane, *cluster.workers)
     ranges = dict(zip(nodes, cluster.spec.cluster_pod_cidr.subnets(new_prefix=24), strict=False))
     routes = [f"ExecStartPre=ip route replace {ranges[other]} via {other.address}" for other in nodes if other != node]
@@ -81,9 +81,9 @@ def _pod_network(addresses: IPv4Network) -> str:
 
 
 def _configuration(cluster: Cluster, node: Node, options: KubeadmOptions) -> str:
-    """That of `kubeadm init` for the first node, and that of `kubeadm join` for the others."""
+    """Return the configuration for `kubeadm init` on the first node, or for `kubeadm join` on the others."""
     version, endpoint = {"apiVersion": "kubeadm.k8s.io/v1beta4"}, host_port(cluster.endpoint.host, options.port)
-    # A lab's machine has its host's kernel and swap, and may be busy.
+    # A lab host shares the workstation's kernel and swap, and may be slow.
     own = {**version, "nodeRegistration": {"ignorePreflightErrors": ["all"]}, "timeouts": {"kubernetesAPICall": "4m"}}
     server = {
         "localAPIEndpoint": {"advertiseAddress": node.address, "bindPort": options.port},

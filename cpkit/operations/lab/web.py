@@ -1,4 +1,4 @@
-"""Run a web server in a lab's cluster, and ask it through its Service."""
+"""Run a web server in a lab cluster, and send requests to its Service."""
 
 from collections.abc import Sequence
 from importlib.resources import files
@@ -23,10 +23,10 @@ IMPORT = ("env", PATH, "ctr", "--namespace", "k8s.io", "images", "import")
 
 
 def serve_web(lab: str, listener: Listener) -> tuple[str, tuple[str, ...]]:
-    """Start two Pods behind a Service; return its address, and which Pods answered on a worker."""
+    """Start two Pods behind a Service. Return its address, and the Pods that responded to a node's requests."""
     cluster = load_inventory(lab)
     target = Target(AGNHOST, version_table().agnhost, host_arch())
-    nodes = cluster.workers or cluster.control_plane  # those that run ordinary Pods
+    nodes = cluster.workers or cluster.control_plane  # the nodes that run workloads
     import_images(nodes, fetch(target, progress=listener).binaries[0].path)
     manifest = files("cpkit.lab").joinpath("web.yaml").read_text().replace("IMAGE", str(image_of(target)))
     kubectl(cluster, "apply", "--filename=-", stdin=manifest)
@@ -46,7 +46,7 @@ def import_images(nodes: Sequence[Node], archive: Path) -> None:
         with connect(node) as connection:
             done = connection.run([*IMPORT, "-"], stdin=archive.read_bytes(), sudo=True, timeout=IMPORT_TIMEOUT)
             if done.rc:
-                raise CpkitError(f"the image was not imported: {done.last_error}", node=connection.node.name)
+                raise CpkitError(f"cannot import the image: {done.last_error}", node=connection.node.name)
 
     for failed in fan_out(nodes, load, deadline=IMPORT_TIMEOUT).values():
         if isinstance(failed, CpkitError):
@@ -54,7 +54,7 @@ def import_images(nodes: Sequence[Node], archive: Path) -> None:
 
 
 def _ask(connection: Connection, address: str, *options: str) -> str:
-    """Ask a Service for the name of the Pod that answers."""
+    """Send a request to the Service, and return the name of the Pod that responds."""
     words = [
         "curl",
         "--noproxy",
@@ -69,5 +69,5 @@ def _ask(connection: Connection, address: str, *options: str) -> str:
     ]
     done = connection.run(words, timeout=ROLLOUT_TIMEOUT)
     if done.rc:
-        raise CpkitError(f"the Service web does not answer: {done.last_error}", node=connection.node.name)
+        raise CpkitError(f"the Service web is not responding: {done.last_error}", node=connection.node.name)
     return done.stdout.decode()

@@ -1,4 +1,4 @@
-"""What forbids a restore, and which backup it takes."""
+"""Select the backup to restore, and check that it can be restored."""
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,88 +33,88 @@ class RestoreOptions:
     location: str
     backup: Manifest
     key: DecryptWith = field(repr=False)
-    named: bool = True  # by the user; an unfinished restore is preferred to the latest backup
-    again: bool = False  # even if the last restore was of the same backup
+    named: bool = True  # the user named the backup; otherwise an unfinished restore takes precedence over `latest`
+    again: bool = False  # restore even if the last restore used the same backup
     dry_run: bool = False
-    lost: frozenset[str] = frozenset()  # nodes that are gone for good
-    other_machines: bool = False  # whether the user knows that the backup is of others
-    ignore: frozenset[str] = frozenset()  # preflight checks, for new machines
+    lost: frozenset[str] = frozenset()  # nodes that are permanently lost
+    other_machines: bool = False  # the user confirmed that the backup is from other hosts
+    ignore: frozenset[str] = frozenset()  # preflight checks to ignore on new hosts
 
 
 def cluster_without_lost(cluster: Cluster, lost: frozenset[str]) -> Cluster:
-    """Leave out nodes that are gone for good; Refused if the others are no majority."""
+    """Return the cluster without its lost nodes. Raise Refused if the rest are not a majority."""
     names = [node.name for node in cluster.control_plane]
     require_known(lost, names, "a control-plane node")
     left = tuple(node for node in cluster.control_plane if node.name not in lost)
     if 2 * len(left) <= len(names):
         raise Refused(
-            f"without {join(sorted(lost))} no majority of the {len(names)} control-plane nodes is left",
-            hint="Remove the lost nodes from the inventory, so that the others are a cluster of their own.",
+            f"without {join(sorted(lost))}, no majority of the {len(names)} control-plane nodes remains",
+            hint="Remove the lost nodes from the inventory, so that the remaining nodes form a new etcd cluster.",
         )
     return replace(cluster, control_plane=left)
 
 
-def refuse_other_restore(found: RestoreInProgress | None, backup: str, facts: Facts) -> None:
+def refuse_other_restore(in_progress: RestoreInProgress | None, backup: str, facts: Facts) -> None:
     """Raise unless a restore of this backup may begin or continue."""
-    if found is None:
+    if in_progress is None:
         return
-    if found.backup != backup:
-        hint = "Finish it by naming that backup, or go back to the old data: cpkit restore etcd --abort"
-        raise Refused(f"a restore of {found.backup} is in progress", hint=hint)
-    if ABORTING in found.stages.values():
-        raise Refused("this restore is being rolled back", hint="Finish that: cpkit restore etcd --abort")
-    lost = [name for name, each in facts.items() if not each.error and not found.reached(name, "begun")]
-    if found.anywhere("committed") and lost:
+    if in_progress.backup != backup:
+        hint = "To finish it, pass that backup's name. To roll it back: cpkit restore etcd --abort"
+        raise Refused(f"a restore of {in_progress.backup} is in progress", hint=hint)
+    if ABORTING in in_progress.stages.values():
+        raise Refused("this restore is being rolled back", hint="Finish the rollback: cpkit restore etcd --abort")
+    lost = [name for name, node in facts.items() if not node.error and not in_progress.reached(name, "begun")]
+    if in_progress.anywhere("committed") and lost:
         raise Refused(
-            "etcd has started on the restored data elsewhere, and this node has lost its copy",
+            "etcd has started on the restored data on other nodes, but this node has lost its copy",
             node=lost[0],
-            hint=f"Finish without it: --lost {lost[0]}. Then: cpkit node replace {lost[0]}",
+            hint=f"Finish without this node: --lost {lost[0]}. Then: cpkit node replace {lost[0]}",
         )
 
 
 def refuse_repeated_restore(facts: Facts, backup: str, *, named: bool) -> None:
-    """Refuse to repeat a finished restore by accident: of the same backup, or of the latest when none is named."""
-    markers = [each.marker for each in facts.values() if each.marker and not each.marker.under_way]
+    """Refuse to repeat a finished restore by accident, with the same backup or with no backup named."""
+    markers = [node.marker for node in facts.values() if node.marker and not node.marker.under_way]
     for marker in markers:
         if marker.backup == backup or not named:
             raise Refused(
-                f"the restore of {marker.backup} has finished; another one would undo what was written since",
-                hint="If it was interrupted then, cpkit bootstrap does the rest in a cluster of cpkit's.\n"
-                "  To restore another, name it. --again restores the same backup, and loses what was written since.",
+                f"the restore of {marker.backup} has finished; another one would undo newer writes",
+                hint="If its last steps were interrupted, cpkit bootstrap finishes them in a cpkit-managed cluster.\n"
+                "  To restore another backup, pass its name. To repeat this one and lose newer writes, add --again.",
             )
 
 
-def restore_to_abort(found: RestoreInProgress | None, facts: Facts) -> RestoreInProgress:
-    """Return the restore to roll back; raises if there is none, or no way back."""
-    for name, each in facts.items():
-        if each.error:
+def restore_to_abort(in_progress: RestoreInProgress | None, facts: Facts) -> RestoreInProgress:
+    """Return the restore to roll back. Raise if there is none, or if it can no longer be rolled back."""
+    for name, node in facts.items():
+        if node.error:
             raise Unreachable(
-                f"the state of the restore is unknown: {each.error}",
+                f"the state of the restore is unknown: {node.error}",
                 node=name,
-                hint="A restore is rolled back on all nodes at once. Bring this node back first, or if it is gone for\n"
-                f"  good, pass --lost {name}",
+                hint="A restore is rolled back on all nodes at once. Bring this node back first.\n"
+                f"  If it is permanently lost, pass --lost {name}",
             )
-    if found is None:
+    if in_progress is None:
         raise UsageError("no restore is in progress")
-    markers = [node.marker for node in facts.values() if node.marker and node.marker.restore == found.restore]
+    markers = [node.marker for node in facts.values() if node.marker and node.marker.restore == in_progress.restore]
     if any(marker.reached("committed") and not marker.rejected for marker in markers):
         raise Refused(
-            f"the restore of {found.backup} cannot be rolled back: etcd may have taken writes on the new data",
+            f"the restore of {in_progress.backup} cannot be rolled back: etcd may have accepted writes on the new data",
             hint=f"Finish it by running the restore again. To return to the old data anyway,\n  {BY_HAND}.\n"
-            f"  The old data is in {join(found.aside)}",
+            f"  The old data is in {join(in_progress.aside)}",
         )
-    return found
+    return in_progress
 
 
-WRITES_PER_SECOND = 100_000  # more than any etcd makes
-REVISION_MARGIN = 1_000_000_000  # more than are written until the old etcd is stopped
+WRITES_PER_SECOND = 100_000  # more than any etcd can handle
+REVISION_MARGIN = 1_000_000_000  # more writes than can happen before the old etcd stops
 
 
 def next_revision(now: float, known: Sequence[int]) -> int:
     """Choose a revision for the restored data that is higher than any that a client has seen.
 
-    A watch from a revision in the future is silent, where it should be told to list again. So the revision follows the
-    clock, and is above all that are known, in case the clock was set back.
+    A watch from a future revision would hang instead of making the client relist. The revision is therefore derived
+    from the clock. It also exceeds all known revisions, in case the clock was set back.
     """
     return max(int(now * WRITES_PER_SECOND), max(known) + REVISION_MARGIN)
 
@@ -135,22 +135,22 @@ SPARE_DISK = 128 * MIB  # etcd reserves its log's first file
 
 
 def find_objections(
-    cluster: Cluster, backup: VerifiedBackup, facts: Facts, found: RestoreInProgress | None
+    cluster: Cluster, backup: VerifiedBackup, facts: Facts, in_progress: RestoreInProgress | None
 ) -> tuple[Finding, ...]:
-    """List everything that forbids to restore this backup on these nodes, and what is worth a warning."""
+    """Return the failures that prevent restoring this backup on these nodes, and any warnings."""
     objections = [*_check_backup(cluster, backup)]
-    for name, each in facts.items():
-        if each.lacking and not each.error and not cluster.layout.managed:
-            hint = f"Restore without it: --lost {name}. Then have it join: kubeadm join --control-plane"
-            objections.append(_fail("machine", "kubeadm has not made it a control-plane node", node=name, hint=hint))
-        if each.error:
-            hint = f"{each.hint}\n  If it is gone for good: --lost {name}".strip()
-            objections.append(Finding("restore.reach", name, "unknown", f"unreachable: {each.error}", hint))
+    for name, node in facts.items():
+        if node.lacking and not node.error and not cluster.layout.managed:
+            hint = f"Restore without it: --lost {name}. Then join it: kubeadm join --control-plane"
+            objections.append(_fail("machine", "kubeadm has not set up this control-plane node", node=name, hint=hint))
+        if node.error:
+            hint = f"{node.hint}\n  If the node is permanently lost: --lost {name}".strip()
+            objections.append(Finding("restore.reach", name, "unknown", f"unreachable: {node.error}", hint))
             continue
-        objections += _check_node(cluster, backup, name, each)
-        objections += _check_storage(name, each, static=cluster.layout.etcd_static_pod)
-        if not (found and found.reached(name, "prepared")):
-            objections += _check_disk(backup.snapshot.size, name, each)
+        objections += _check_node(cluster, backup, name, node)
+        objections += _check_storage(name, node, static=cluster.layout.etcd_static_pod)
+        if not (in_progress and in_progress.reached(name, "prepared")):
+            objections += _check_disk(backup.snapshot.size, name, node)
     return tuple(objections)
 
 
@@ -166,17 +166,17 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
     ):
         version = _parse_version(recorded)
         if version is None:
-            yield _fail(what.lower(), f"the backup does not record a version of {what}")
+            yield _fail(what.lower(), f"the backup does not record its {what} version")
         elif version.series != wanted.series:
-            text = f"the backup was taken of {what} {version}, the inventory asks for {wanted}"
-            hint = f"Restore with {what} {version.series}, and change the version afterwards."
+            text = f"the backup is from {what} {version}, but the inventory specifies {wanted}"
+            hint = f"Restore with {what} {version.series}, and change the version afterward."
             yield _fail(what.lower(), text, hint=hint)
     if missing := missing_keys(backup):
         what = "the encryption keys, so no Secret could be read" if "encryption.yaml" in missing else join(missing)
-        hint = "It was taken without encryption, and so without keys. Restore an encrypted one."
+        hint = "Unencrypted backups contain no private keys. Restore an encrypted backup."
         yield _fail("keys", f"the backup lacks {what}", hint=hint)
     moved = [name for name in ("data-dir", "wal-dir") if name in spec.etcd_extra_args]
-    if moved and cluster.layout.managed:  # elsewhere the manifests decide
+    if moved and cluster.layout.managed:  # in adopted clusters, the manifests determine the paths
         yield _fail("nodes", f"etcd_extra_args sets {join(moved)}; a restore supports only etcd_data_dir")
     if not manifest.source.quorum:
         text = "the backup was taken without quorum and may lack the last writes"
@@ -184,13 +184,16 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
     flags = api_server_flags(backup.files)
     for name, value in spec.shared_api_flags.items() if cluster.layout.managed else ():
         if flags.get(name, value) != value:
-            yield _fail("settings", f"the backup's API server had --{name}={flags[name]}, the inventory sets {value}")
+            yield _fail(
+                "settings", f"the backup's API server had --{name}={flags[name]}, but the inventory has {value}"
+            )
 
 
 def check_kubeadm_servers(backup: VerifiedBackup, snapshot: Snapshot) -> Iterator[Finding]:
-    """Compare a backup with kubeadm's API servers as they run: their flags and keys are not the inventory's.
+    """Compare a backup with the running API servers of an adopted cluster.
 
-    One without encryption keys is recorded in a backup as one that does not encrypt.
+    Their flags and keys do not come from the inventory. For an API server without encryption keys, a backup stores a
+    configuration that does not encrypt.
     """
     if snapshot.layout.managed:
         return
@@ -199,17 +202,19 @@ def check_kubeadm_servers(backup: VerifiedBackup, snapshot: Snapshot) -> Iterato
     shared = {flag: value for flag, value in api_server_flags(backup.files).items() if flag in SHARED_API_FLAGS}
     for name, facts in snapshot.control_plane.items():
         for flag in facts.host.other_flags(shared) if facts.host else ():
-            text = f"the backup's API server had --{flag}={shared[flag]}, and this one has another"
-            yield _fail("settings", text, node=name, hint="Put that value back into its manifest first.")
-        found = facts.host.files.get(ENCRYPTION, "") if facts.host else ""
-        if found == hashlib.sha256().hexdigest():
-            found = plain
-        if not found:
-            text = "its API server does not run, so nothing tells whether it has the backup's encryption keys"
+            text = f"the backup's API server had --{flag}={shared[flag]}, but this one has a different value"
+            yield _fail("settings", text, node=name, hint="Restore that value in its manifest first.")
+        actual = facts.host.files.get(ENCRYPTION, "") if facts.host else ""
+        if actual == hashlib.sha256().hexdigest():
+            actual = plain
+        if not actual:
+            text = "the API server is not running, so its encryption keys cannot be compared with the backup's"
             yield Finding("restore.keys", name, "warn", text, "")
-        elif found != expected:
-            text = "its API server has other encryption keys than the backup, whose Secrets it could not read"
-            yield _fail("keys", text, node=name, hint="Give it the keys of the backup first: cpkit backup open")
+        elif actual != expected:
+            text = (
+                "the API server has different encryption keys than the backup, and could not read the restored Secrets"
+            )
+            yield _fail("keys", text, node=name, hint="Install the backup's keys first: cpkit backup open")
 
 
 def _check_node(cluster: Cluster, backup: VerifiedBackup, name: str, facts: RestoreFacts) -> Iterator[Finding]:
@@ -221,26 +226,29 @@ def _check_node(cluster: Cluster, backup: VerifiedBackup, name: str, facts: Rest
     ):
         version = _parse_version(installed)
         if version and version.series != wanted.series and not facts.lacking:
-            text = f"{what} {version} is installed, the inventory asks for {wanted}"
+            text = f"{what} {version} is installed, but the inventory specifies {wanted}"
             hint = (
                 "Finish the interrupted upgrade, or correct the inventory.\n"
-                "  If the backup is older than the upgrade: cpkit reset, then this command."
+                "  If the backup is older than the upgrade: run cpkit reset, then this command again."
             )
             yield _fail("binaries", text, node=name, hint=hint)
     digests = backup.digests
     for path in COMPARED_FILES:
-        expected, found = digests.get(archive_name(path)), facts.digests.get(path, "")
-        if expected is None or found in ("", expected):
+        expected, actual = digests.get(archive_name(path)), facts.digests.get(path, "")
+        if expected is None or actual in ("", expected):
             continue
         if path == ENCRYPTION:
-            text = f"{path} differs from the backup's, so its Secrets could not be read"
+            text = f"{path} differs from the backup's, so the restored Secrets could not be read"
             hint = (
-                "Copy the node's file to a safe place. Then put the backup's in its place on every node, right before\n"
-                "  the restore: until that is done, no Secret can be read."
+                "Save a copy of the node's file. Then replace it with the backup's on every node, right before the\n"
+                "  restore. Secrets are unreadable from then until the restore is done."
             )
         else:
-            text = f"{path} is another {'key' if is_secret(path) else 'certificate'} than in the backup"
-            hint = "If it is older than a CA rotation: cpkit reset, then this command. Else it is of another cluster."
+            text = f"{path} differs from the {'key' if is_secret(path) else 'certificate'} in the backup"
+            hint = (
+                "If the backup is older than a CA rotation: run cpkit reset, then this command again.\n"
+                "  Otherwise, it is from another cluster."
+            )
         yield _fail("keys", text, node=name, hint=hint)
 
 
@@ -272,11 +280,11 @@ def _check_disk(size: int, name: str, facts: RestoreFacts) -> Iterator[Finding]:
     shared = facts.data_disk.device == facts.snapshot_disk.device
     disks = [("etcd's disk", facts.data_disk.free, (3 if shared else 2) * size + SPARE_DISK)]
     if not shared:
-        disks.append(("the disk of /var/lib/cpkit", facts.snapshot_disk.free, size + SPARE_DISK))
+        disks.append(("the disk with /var/lib/cpkit", facts.snapshot_disk.free, size + SPARE_DISK))
     for disk, free, needed in disks:
         if free < needed:
-            text = f"{free / MIB:.0f} MiB free on {disk}, {needed / MIB:.0f} MiB needed beside the existing data"
-            yield _fail("disk", text, node=name, hint="Make room; the old data is kept.")
+            text = f"{free / MIB:.0f} MiB free on {disk}, {needed / MIB:.0f} MiB needed next to the existing data"
+            yield _fail("disk", text, node=name, hint="Free up space. A restore keeps the old data.")
 
 
 def _parse_version(text: str) -> Version | None:
@@ -287,11 +295,11 @@ def _parse_version(text: str) -> Version | None:
 
 
 def choose_backup(store: Store, name: str, cluster: str, trust: Trust = Trust()) -> Manifest:  # noqa: B008 - frozen
-    """Find the backup to restore; `latest` is this cluster's own, and must be signed if backup_signers is set."""
+    """Find the backup to restore. `latest` is this cluster's newest, and must be signed if backup_signers is set."""
     if name != LATEST:
         return find_backup(store, name, trust=trust)
     backups = read_catalog(store).backups
-    own = [each for each in backups if each.cluster == cluster]
+    own = [backup for backup in backups if backup.cluster == cluster]
     if any(map(trust.accepts, own)):
         return trust.latest(own)
     if own:
@@ -301,13 +309,13 @@ def choose_backup(store: Store, name: str, cluster: str, trust: Trust = Trust())
             hint="Anyone with write access to the backup location could have created it. If you trust a backup,\n"
             "  pass its name instead of latest. List them with: cpkit backup list",
         )
-    others = join(sorted({each.cluster for each in backups}))
-    hint = f"It holds backups of {others}. To restore one here, name it and pass --other-machines" if others else ""
-    raise NoSuchBackup(f"{store} holds no backup of {cluster}", hint=hint)
+    others = join(sorted({backup.cluster for backup in backups}))
+    hint = f"It has backups of {others}. To restore one here, pass its name and --other-machines" if others else ""
+    raise NoSuchBackup(f"{store} has no backup of {cluster}", hint=hint)
 
 
 def is_of_other_machines(cluster: Cluster, manifest: Manifest) -> bool:
-    """Whether a backup is of another cluster, or the inventory has a machine that it does not know."""
+    """Whether a backup is from another cluster, or the inventory has a host that the backup lacks."""
     here = {node.name: node.address for node in cluster.control_plane}
     return manifest.cluster != cluster.name or not here.items() <= manifest.nodes.items()
 
@@ -320,18 +328,18 @@ def check_machines(cluster: Cluster, manifest: Manifest, options: "RestoreOption
     if is_of_other_machines(cluster, manifest) and not options.other_machines:
         here = _format_nodes({node.name: node.address for node in cluster.control_plane})
         there = f"{manifest.cluster}, on {_format_nodes(manifest.nodes)}"
-        text = f"the backup is of {there}, and this is {cluster.name}, on {here}"
-        yield _fail("machines", text, hint="If you mean to restore it here: --other-machines")
+        text = f"the backup is from {there}, but this is {cluster.name}, on {here}"
+        yield _fail("machines", text, hint="To restore it here anyway, add --other-machines")
 
 
 def format_other_machines(cluster: Cluster, manifest: Manifest) -> str:
-    """What to know before a backup is restored on other machines; "" on its own."""
+    """Return the plan's warnings for a restore on other hosts, or "" on the original hosts."""
     if not is_of_other_machines(cluster, manifest):
         return ""
-    lines = ["", "", f"  The backup is of {manifest.cluster}, on {_format_nodes(manifest.nodes)}."]
+    lines = ["", "", f"  The backup is from {manifest.cluster}, on {_format_nodes(manifest.nodes)}."]
     if manifest.endpoint != str(cluster.endpoint):
         lines.append(
-            f"  The endpoint was {manifest.endpoint} and is {cluster.endpoint}: update kubelets and kubeconfigs."
+            f"  The endpoint was {manifest.endpoint} and is now {cluster.endpoint}: update kubelets and kubeconfigs."
         )
-    lines.append("  Both clusters share their CAs and keys: make sure that nothing of the old one still runs.")
+    lines.append("  Both clusters share their CAs and keys: make sure that the old cluster is completely stopped.")
     return "\n".join(lines)

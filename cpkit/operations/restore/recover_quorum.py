@@ -1,4 +1,4 @@
-"""Rebuild a cluster whose quorum is lost, from its most advanced member."""
+"""Rebuild a cluster that has lost quorum from its most up-to-date member."""
 
 import time
 from dataclasses import asdict, dataclass, field
@@ -19,28 +19,28 @@ from cpkit.snapshot.collect import collect
 from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.restore import read_restore_facts
 
-READINGS, PAUSE = 3, 4.0  # a slow election is no loss of quorum
+READINGS, PAUSE = 3, 4.0  # so that a slow election is not mistaken for lost quorum
 
 
 @dataclass(frozen=True)
 class RecoverOptions:
-    """What the user asked for."""
+    """The options of `cpkit etcd recover`."""
 
     location: str
     encrypt_with: EncryptWith = field(repr=False)
     decrypt_with: DecryptWith = field(repr=False)
-    lost: frozenset[str] = frozenset()  # members that are gone for good
+    lost: frozenset[str] = frozenset()  # members that are permanently lost
     dry_run: bool = False
-    ignore: frozenset[str] = frozenset()  # preflight checks, for new machines
+    ignore: frozenset[str] = frozenset()  # preflight checks to ignore on new hosts
 
 
 def recover_quorum(
     cluster: Cluster, options: RecoverOptions, listener: Listener, *, confirm: Confirm
 ) -> RestoreResult | None:
-    """Rebuild a cluster from its most advanced member, or continue to; return None for a dry run."""
-    grounds = read_restore_facts(cluster, ())
-    gone = frozenset(name for name in options.lost if name in grounds and grounds[name].error)
-    begun = restore_in_progress(grounds)
+    """Rebuild etcd from its most up-to-date member, or resume doing so. Return None for a dry run."""
+    facts = read_restore_facts(cluster, ())
+    gone = frozenset(name for name in options.lost if name in facts and facts[name].error)
+    begun = restore_in_progress(facts)
     if begun:
         with open_store(options.location) as store:
             base = find_backup(store, begun.backup, trust=Trust(cluster.spec.backup_signers, listener.say))
@@ -48,34 +48,34 @@ def recover_quorum(
     require_unlocked(cluster)
     with open_change(cluster, "etcd-recover", listener) as plays:
         with plays.step("Confirm that quorum is lost"):
-            found = _confirm_loss(cluster, listener)
-            refuse_avoidable_loss(found, options.lost)
+            loss = _confirm_loss(cluster, listener)
+            refuse_avoidable_loss(loss, options.lost)
             cluster_without_lost(cluster, gone)
-        plays.run.report(loss=asdict(found), dry_run=options.dry_run)
-        plan = format_loss(found)
+        plays.run.report(loss=asdict(loss), dry_run=options.dry_run)
+        plan = format_loss(loss)
         if options.dry_run:
             listener.say(plan)
             return None
         confirm(plan)
-    source = found.survivors[0].node if found.survivors[0].index else ""  # chosen once their data can be read
-    wanted = BackupOptions(options.location, options.encrypt_with, source)
-    taken = take_backup(cluster, wanted, listener)
+    source = loss.survivors[0].node if loss.survivors[0].index else ""  # otherwise the backup chooses one
+    backup_options = BackupOptions(options.location, options.encrypt_with, source)
+    taken = take_backup(cluster, backup_options, listener)
 
     def refuse_quorum(_: str) -> None:
-        """Refuse if quorum is back: the restore would undo what was written since."""
+        """Refuse if quorum is back, because the restore would undo newer writes."""
         quorum_loss(collect(cluster))
 
     return _restore_survivor(cluster, options, gone, taken.manifest, listener, refuse_quorum)
 
 
 def _confirm_loss(cluster: Cluster, listener: Listener) -> Loss:
-    """Read the cluster several times before believing that quorum is lost."""
-    found = quorum_loss(collect(cluster))
+    """Read the cluster several times to confirm that quorum is lost."""
+    loss = quorum_loss(collect(cluster))
     for _ in range(READINGS - 1):
-        listener.status(found.words)
+        listener.status(loss.words)
         time.sleep(PAUSE)
-        found = quorum_loss(collect(cluster))
-    return found
+        loss = quorum_loss(collect(cluster))
+    return loss
 
 
 def _restore_survivor(
@@ -86,5 +86,5 @@ def _restore_survivor(
     listener: Listener,
     confirm: Confirm,
 ) -> RestoreResult:
-    wanted = RestoreOptions(options.location, base, options.decrypt_with, lost=gone, ignore=options.ignore)
-    return restore_etcd(cluster, wanted, listener, confirm=confirm)
+    restore_options = RestoreOptions(options.location, base, options.decrypt_with, lost=gone, ignore=options.ignore)
+    return restore_etcd(cluster, restore_options, listener, confirm=confirm)

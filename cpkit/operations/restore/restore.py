@@ -56,50 +56,50 @@ from cpkit.snapshot.restore import ABORTING, RestoreFacts, read_restore_facts
 from cpkit.text import join
 from cpkit.waiting import scaled
 
-PREPARE, RESTORE, ABORT = "Prepare the machines", "Restore etcd on all nodes", "Go back to the old data"
+PREPARE, RESTORE, ABORT = "Prepare the hosts", "Restore etcd on all nodes", "Roll back to the old data"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 RESUME = (
-    "Run the same command again to continue. As long as etcd has not started on the restored data, you\n"
-    "  can go back instead: cpkit restore etcd --abort"
+    "Run the same command again to resume. Until etcd has started on the restored data, you can\n"
+    "  roll back instead: cpkit restore etcd --abort"
 )
 
 
 def format_plan(cluster: Cluster, options: "RestoreOptions", checked: "CheckedRestore") -> str:
-    manifest, found, width = checked.backup.manifest, checked.found, max(map(len, checked.facts))
+    manifest, in_progress, width = checked.backup.manifest, checked.in_progress, max(map(len, checked.facts))
     created = f"{manifest.created:%Y-%m-%d %H:%M:%S} UTC"
-    begin = "This finishes the restore of" if found else f"This restores {cluster.name} from"
+    begin = "This finishes the restore of" if in_progress else f"This restores {cluster.name} from"
     keys = "an unknown number of" if manifest.keys is None else manifest.keys
     lines = [
         f"{begin} {manifest.name}",
         f"  revision {manifest.revision} of {created}, {keys} keys",
         f"  Kubernetes {manifest.kubernetes}, etcd {manifest.etcd}",
         f"  {Trust(cluster.spec.backup_signers).describe(manifest)}",
-        f"  Everything written since {created} is undone: objects, tokens, leases.",
-        "  The API will be unavailable meanwhile; clients relist.",
+        f"  All writes since {created} will be lost, including objects, tokens, and leases.",
+        "  The API is unavailable during the restore. Clients relist afterward.",
         "",
     ]
     for node, facts in checked.facts.items():
-        stage = found.stages[node] if found else ""
+        stage = in_progress.stages[node] if in_progress else ""
         data = f"{facts.data_size / MIB:.1f} MiB of data, moved aside" if facts.member else "no data yet"
         data += f" ({facts.storage.data_dir})" if facts.storage.data_dir else ""
         lines.append(f"  {node:{width}}  {f'reached stage {stage}' if stage else data}")
     text = "\n".join(lines) + format_other_machines(cluster, manifest)
     if checked.unprepared:
-        text += f"\n\n  First, binaries, units and the backup's keys are installed on {join(checked.unprepared)}."
+        text += f"\n\n  First, binaries, units, and the backup's keys are installed on {join(checked.unprepared)}."
     if options.lost:
         text += (
-            f"\n\n  Lost for good: {join(sorted(options.lost))}. Such a node must never come back with its old data. It"
-            "\n  stays a member; replace it afterwards."
+            f"\n\n  Permanently lost: {join(sorted(options.lost))}. A lost node must never start with its old data."
+            "\n  It remains an etcd member, so replace it after the restore."
         )
     return text
 
 
-# A restore renews no certificate, so one that expires soon does not count against it.
+# A restore does not renew certificates, so it does not wait for their checks.
 ALL_CHECKS = tuple(name for name in CHECKS if not name.startswith("certs."))
 ETCD_CHECKS = ("etcd.quorum", "etcd.members", "etcd.leader", "etcd.lag", "etcd.hash")
 ETCD_TIMEOUT, CLUSTER_TIMEOUT, CALL_TIMEOUT = 60.0, 90.0, 30.0
 LEASES = b"/registry/leases/kube-system/"
-# Leases of API servers and controllers that no longer run; new ones would wait for them to expire.
+# Leases of the API servers and controllers in the backup. New instances would wait for them to expire.
 STALE = (b"/registry/masterleases/", b"/registry/peerserverleases/", LEASES + b"apiserver-")
 ELECTIONS = tuple(LEASES + name.encode() for name in ELECTED)
 EXPIRING = ("masterleases", "peerserverleases", "events", "events.k8s.io/events", "leases")
@@ -119,23 +119,23 @@ class RestoreCheck:
         revisions = {name: status.revision for name, status in snapshot.etcd.statuses.items() if not status.error}
         if wrong := wrong_revisions(expected, {name: revisions[name] for name in revisions if name not in self.lost}):
             raise CpkitError(
-                f"etcd does not run on the restored data, which has revision {expected}: {join(wrong)}",
-                hint="Check which data directory etcd uses there.",
+                f"etcd is not using the restored data, which has revision {expected}: {join(wrong)}",
+                hint="Check which data directory etcd uses on those nodes.",
             )
-        raise_blocking(findings, "etcd runs on the restored data, but is not healthy", "See: cpkit health")
+        raise_blocking(findings, "etcd started on the restored data, but is not healthy", "See: cpkit health")
         node = next(node for node in self.cluster.control_plane if node.name == leader(snapshot))
         with open_member(node, timeout=CALL_TIMEOUT) as client:
             revision = client.probe()
-            for alarm in client.alarms():  # the backup's; etcd raises it again if there is a reason
+            for alarm in client.alarms():  # these come from the backup; etcd raises them again if they still apply
                 client.disarm(alarm)
             if _api_server_runs(snapshot):
-                self.listener.say("an API server runs already, so the number of keys may have changed")
+                self.listener.say("an API server is already running, so the number of keys may have changed")
                 return revision
             counts = count_resources(client, revision, uncounted=manifest.uncounted)
             wrong = wrong_counts(manifest, counts)
             if wrong:
                 raise CpkitError(
-                    f"etcd holds other numbers of objects than the backup: {'; '.join(wrong[:3])}",
+                    f"the object counts in etcd differ from the backup's: {'; '.join(wrong[:3])}",
                     hint=f"Test the backup: cpkit backup verify {manifest.name} --drill",
                 )
             deleted = _delete_stale_leases(client)
@@ -143,26 +143,26 @@ class RestoreCheck:
         return revision
 
     def check_cluster(self) -> tuple[Finding, ...]:
-        text = f"etcd runs, but the cluster is not healthy after {scaled(CLUSTER_TIMEOUT):.0f} s"
+        text = f"etcd is running, but the cluster is not healthy after {scaled(CLUSTER_TIMEOUT):.0f} s"
         _, findings = self._wait(ALL_CHECKS, CLUSTER_TIMEOUT)
         raise_blocking(findings, text, "See: cpkit health")
         return findings
 
     def _wait(self, checks: tuple[str, ...], timeout: float) -> tuple[Snapshot, tuple[Finding, ...]]:
         def check(snapshot: Snapshot) -> tuple[Finding, ...]:
-            return tuple(each for each in judge(snapshot, checks) if self._counts(each))
+            return tuple(finding for finding in judge(snapshot, checks) if self._counts(finding))
 
         return wait_until_healthy(lambda: collect(self.cluster), check, deadline=timeout, show=self.listener.status)
 
     def _counts(self, finding: Finding) -> bool:
-        """A lost node is unhealthy, and so are the balancers that miss it."""
+        """Whether to wait for a finding. Lost nodes and the load balancers that miss them cannot recover."""
         if finding.check in self.cluster.layout.addon_checks:
             return False
         return not self.lost or (finding.node not in self.lost and not finding.check.startswith("lb."))
 
 
 def wrong_counts(manifest: Manifest, counts: Mapping[str, int]) -> list[str]:
-    """List resources with another number of keys than the manifest says, but for what was written as it was taken."""
+    """List the resources whose key count differs from the manifest, allowing for writes during the backup."""
     if manifest.resources is None:
         return []
     wrong, expected = [], manifest.resources
@@ -191,8 +191,8 @@ def _api_server_runs(snapshot: Snapshot) -> bool:
 @dataclass(frozen=True)
 class RestoreResult:
     backup: str
-    revision: int  # of the backup
-    now: int  # of etcd after the restore
+    revision: int  # the backup's revision
+    now: int  # etcd's revision after the restore
     resumed: bool
     seconds: float
     findings: tuple[Finding, ...]
@@ -203,13 +203,13 @@ class RestoreResult:
 
 @dataclass(frozen=True)
 class CheckedRestore:
-    """A backup, and the nodes it may be restored on."""
+    """A verified backup, and the nodes that passed the checks for it."""
 
     backup: VerifiedBackup
     facts: dict[str, RestoreFacts]
-    found: RestoreInProgress | None
-    unprepared: tuple[str, ...]  # nodes that lack binaries, units or keys
-    revision: int  # of the restored data, the same on every member
+    in_progress: RestoreInProgress | None
+    unprepared: tuple[str, ...]  # nodes that lack binaries, units, or keys
+    revision: int  # the restored data's revision, the same on every member
 
 
 def restore_etcd(cluster: Cluster, options: RestoreOptions, listener: Listener, *, confirm: Confirm) -> RestoreResult:
@@ -229,7 +229,7 @@ def restore_etcd(cluster: Cluster, options: RestoreOptions, listener: Listener, 
 
 
 def _what_others_change(facts: RestoreFacts) -> tuple[object, ...]:
-    """What only another run changes on a node; a task of an interrupted one may still reach its next stage."""
+    """Return the facts that only another run changes. An interrupted run's task may still advance the stage."""
     marker = facts.marker
     progress = marker and (marker.restore, marker.under_way, marker.stage == ABORTING)
     return facts.error, facts.digests, facts.storage, facts.duplicate_manifests, progress
@@ -238,37 +238,38 @@ def _what_others_change(facts: RestoreFacts) -> tuple[object, ...]:
 def _check_everything(
     cluster: Cluster, options: RestoreOptions, listener: Listener, store: Store, run: Run
 ) -> CheckedRestore:
-    """Check all that can be known before anything is stopped."""
+    """Run every check that is possible before anything is stopped."""
     step = step_reporter(run, listener)
     left = cluster_without_lost(cluster, options.lost)
     with step("Check the nodes"):
         facts = read_restore_facts(left, COMPARED_FILES)
-        found = restore_in_progress(facts)
+        in_progress = restore_in_progress(facts)
         manifest = options.backup
-        if found and not options.named and found.backup != manifest.name:
-            manifest = find_backup(store, found.backup)
+        if in_progress and not options.named and in_progress.backup != manifest.name:
+            manifest = find_backup(store, in_progress.backup)
             if not Trust(cluster.spec.backup_signers).accepts(manifest):
                 raise Refused(
                     f"a restore of {manifest.name} is in progress, and that backup has no valid signature",
-                    hint="To finish it, pass that name instead of latest. To go back: cpkit restore etcd --abort",
+                    hint="To finish it, pass that name instead of latest. To roll back: cpkit restore etcd --abort",
                 )
-        if not (found or options.again):
+        if not (in_progress or options.again):
             refuse_repeated_restore(facts, manifest.name, named=options.named)
     with step(f"Verify {manifest.name}"):
         advance = Meter(listener, manifest.snapshot.size).advance
         backup = verify_backup(store, manifest, options.key, advance=advance)
-    with step("Check that it can be restored here"):
-        refuse_other_restore(found, manifest.name, facts)
+    with step("Check that the backup can be restored here"):
+        refuse_other_restore(in_progress, manifest.name, facts)
         snapshot = collect(left)
+        validity = judge(snapshot, ["certs.valid"])
         objections = (
             *check_machines(cluster, manifest, options),
-            *find_objections(cluster, backup, facts, found),
+            *find_objections(cluster, backup, facts, in_progress),
             *check_kubeadm_servers(backup, snapshot),
-            *(each for each in judge(snapshot, ["certs.valid"]) if each.level == "fail" and each.node in facts),
+            *(finding for finding in validity if finding.level == "fail" and finding.node in facts),
         )
         say_findings(objections, listener)
-        raise_blocking(objections, "it cannot be restored now", "Nothing was changed.")
-    unprepared = tuple(name for name, each in facts.items() if each.lacking)
+        raise_blocking(objections, "the backup cannot be restored now", "Nothing was changed.")
+    unprepared = tuple(name for name, node in facts.items() if node.lacking)
     if not cluster.layout.managed:
         fetch_binaries(cluster, listener, only=[ETCD])  # for etcdutl
     elif unprepared:
@@ -276,27 +277,31 @@ def _check_everything(
             require_odd_control_plane(len(cluster.control_plane))
             kube.check_kubeconfig_path(kube.default_kubeconfig_path(cluster.name), cluster.name, merge=False)
             require_preflight(left, listener, ignore=options.ignore)
-    if found:
-        revision = found.revision
+    if in_progress:
+        revision = in_progress.revision
     else:
-        known = [manifest.revision, *(each.marker.revision for each in facts.values() if each.marker)]
+        known = [manifest.revision, *(node.marker.revision for node in facts.values() if node.marker)]
         known += [status.revision for status in snapshot.etcd.statuses.values()]
         revision = next_revision(time.time(), known)
-    return CheckedRestore(backup, facts, found, unprepared, revision)
+    return CheckedRestore(backup, facts, in_progress, unprepared, revision)
 
 
 def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) -> RestoreResult:
-    """Change the nodes: prepare, restore etcd, check it, start the API servers, check the cluster."""
+    """Prepare the nodes, restore and check etcd, start the API servers, and check the cluster."""
     cluster, run, listener = plays.cluster, plays.run, plays.listener
-    found, manifest = checked.found, checked.backup.manifest
-    restore = found.restore if found else f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(2)}"
-    run.write("target", restore=restore, backup=manifest.name, resumed=bool(found))
+    in_progress, manifest = checked.in_progress, checked.backup.manifest
+    restore = (
+        in_progress.restore
+        if in_progress
+        else f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(2)}"
+    )
+    run.write("target", restore=restore, backup=manifest.name, resumed=bool(in_progress))
     check = RestoreCheck(cluster, listener, options.lost)
-    run.report(backup=asdict(manifest), restore=restore, resumed=bool(found), revision=0, findings=[])
+    run.report(backup=asdict(manifest), restore=restore, resumed=bool(in_progress), revision=0, findings=[])
     monitor = None
     with suppress(CpkitError):  # there may be no API yet
         monitor = kube.monitor_api(cluster)
-    with monitored(plays, monitor) as seen, _report_old_data(plays, options) as aside:
+    with monitored(plays, monitor) as monitoring, _report_old_data(plays, options) as aside:
         with secrets_descriptor(key_to_texts(options.key)) as descriptor:
             plays = replace(plays, keep_open=(descriptor,))
             play = _restore_play(cluster, options, checked, restore, descriptor)
@@ -312,17 +317,17 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
                 with plays.step("Start the API servers and the controllers"):
                     plays.apply(replace(play, tags="control_plane"))
             if gone := sorted(set(manifest.nodes) - {node.name for node in cluster.nodes}):
-                with plays.step(f"Delete the Nodes {join(gone)} of the backup"):
+                with plays.step(f"Delete the old Node objects {join(gone)}"):
                     _delete_nodes(cluster_without_lost(cluster, options.lost), gone)
             snapshot = collect(cluster)
             if cluster.layout.managed and _lacks_kubelets(snapshot):
-                with plays.step("Start the kubelets of new machines"):
+                with plays.step("Start the kubelets on new hosts"):
                     fetch_binaries(cluster, listener)
                     apply_roles(plays, ansible.play_on(cluster, "site.yml").without(options.lost))
             if _policies_lack_rights(cluster_without_lost(cluster, options.lost), snapshot):
-                with plays.step("Let the Nodes read NetworkPolicies again"), plays.locked(play.limit):
+                with plays.step("Allow nodes to read NetworkPolicies again"), plays.locked(play.limit):
                     plays.play("steps/addons.yml", limit=play.limit)
-            # Nodes that joined after the backup, or that had other addresses for their Pods then.
+            # Nodes that joined after the backup, or that had a different Pod CIDR at the time.
             if changed := [name for name in snapshot.nodes if cluster.layout.managed and misregistered(snapshot, name)]:
                 with plays.step(f"Register {join(changed)} again"), plays.locked(play.limit):
                     plays.play("steps/register.yml", limit=",".join(changed))
@@ -337,7 +342,7 @@ def carry_out(plays: Plays, options: RestoreOptions, checked: CheckedRestore) ->
         trust_own_backups(cluster_without_lost(cluster, options.lost), listener)
         run.write("finished")
     result = _result(run, checked)
-    return replace(result, now=revision, findings=findings, availability=seen.availability, aside=tuple(aside))
+    return replace(result, now=revision, findings=findings, availability=monitoring.availability, aside=tuple(aside))
 
 
 @contextmanager
@@ -357,7 +362,7 @@ def _abortable_on_failure(plays: Plays, play: ansible.Play) -> Iterator[None]:
 
 @contextmanager
 def _report_old_data(plays: Plays, options: RestoreOptions) -> Iterator[list[str]]:
-    """Report where the old data is, however the restore ends; the list has it afterwards."""
+    """Report where the old data is, however the restore ends. The yielded list is filled on exit."""
     aside: list[str] = []
     try:
         yield aside
@@ -369,11 +374,13 @@ def _report_old_data(plays: Plays, options: RestoreOptions) -> Iterator[list[str
 def _result(run: Run, checked: CheckedRestore) -> RestoreResult:
     manifest = checked.backup.manifest
     seconds = time.time() - run.started
-    return RestoreResult(manifest.name, manifest.revision, 0, bool(checked.found), seconds, (), "", (), run.directory)
+    return RestoreResult(
+        manifest.name, manifest.revision, 0, bool(checked.in_progress), seconds, (), "", (), run.directory
+    )
 
 
 def _let_api_servers_use_kubelets(cluster: Cluster) -> None:
-    """Bind them to their role, which backups of earlier releases lack: their API servers were administrators."""
+    """Create the API servers' kubelet RBAC binding, which backups from earlier releases lack."""
     try:
         kube.kubectl(cluster, "create", "clusterrolebinding", *KUBELET_CLIENT_BINDING)
     except CpkitError as error:
@@ -382,37 +389,37 @@ def _let_api_servers_use_kubelets(cluster: Cluster) -> None:
 
 
 def _delete_nodes(cluster: Cluster, names: Sequence[str]) -> None:
-    """Have the Pods of lost machines start elsewhere at once.
+    """Delete the Node objects and Pods of lost hosts, so that the Pods are rescheduled immediately.
 
-    The names are the manifest's, which anybody may have written who can write to the store. So only Nodes that the
-    restored data has in the control plane are deleted.
+    The names come from the manifest, which anyone with write access to the backup location could have written.
+    Therefore only nodes with the control-plane label in the restored data are deleted.
     """
     listed = kube.kubectl(cluster, "get", "nodes", f"--selector={CONTROL_PLANE_LABEL}", "--output=name").split()
     names = [name for name in names if f"node/{name}" in listed]
     if names:
         kube.kubectl(cluster, "delete", "nodes", "--ignore-not-found", names=names)
     for name in names:
-        its = f"--field-selector=spec.nodeName={name}"
-        kube.kubectl(cluster, "delete", "pods", "--all-namespaces", its, "--force", "--grace-period=0")
+        selector = f"--field-selector=spec.nodeName={name}"
+        kube.kubectl(cluster, "delete", "pods", "--all-namespaces", selector, "--force", "--grace-period=0")
 
 
 def _policies_lack_rights(cluster: Cluster, snapshot: Snapshot) -> bool:
-    """Whether the backup is older than the enforcing of policies, whose rules would then stay as they are."""
+    """Whether the backup lacks the NetworkPolicy controller's RBAC binding, so its rules would go stale."""
     enforcing = any(facts.host and POLICY_UNIT in facts.host.units for facts in snapshot.nodes.values())
     words = ("get", "clusterrolebinding", "cpkit:network-policy", "--ignore-not-found")
     return enforcing and not kube.kubectl(cluster, *words)
 
 
 def _lacks_kubelets(snapshot: Snapshot) -> bool:
-    """Whether a machine is new, and has what the restore needed alone."""
-    found = (facts.host.units.get("kubelet") for facts in snapshot.kubelets.values() if facts.host)
-    return any(unit.loaded == "not-found" for unit in found if unit)
+    """Whether a host is new, and so far has only what the restore needed."""
+    units = (facts.host.units.get("kubelet") for facts in snapshot.kubelets.values() if facts.host)
+    return any(unit.loaded == "not-found" for unit in units if unit)
 
 
 def _old_data(cluster: Cluster) -> tuple[str, ...]:
     with suppress(CpkitError):
         facts = read_restore_facts(cluster, ())
-        return tuple(f"{name}:{each.marker.aside}" for name, each in facts.items() if each.marker and each.marker.aside)
+        return tuple(f"{name}:{node.marker.aside}" for name, node in facts.items() if node.marker and node.marker.aside)
     return ()
 
 
@@ -438,7 +445,7 @@ def _restore_play(
 
 
 def _prepare_nodes(plays: Plays, checked: CheckedRestore, play: ansible.Play) -> None:
-    """Install binaries, units and the backup's keys; start nothing that serves data."""
+    """Install binaries, units, and the backup's keys. Start nothing that serves data."""
     fetch_binaries(plays.cluster, plays.listener, only=[KUBERNETES, ETCD, FLANNEL, COREDNS, PAUSE])  # no runtime yet
     with secrets_descriptor(key_files(checked.backup)) as descriptor:
         more = {"etcd_restore_files_descriptor": descriptor, "etcd_restore_lacking": checked.unprepared}
@@ -453,28 +460,28 @@ def abort_restore(
     confirm: Confirm,
     lost: frozenset[str] = frozenset(),
 ) -> RestoreInProgress:
-    """Go back to the old data from an interrupted restore, as long as etcd has not started on the new."""
+    """Roll an interrupted restore back to the old data, unless etcd has started on the new data."""
     with open_change(cluster, "restore-abort", listener, hint=RESUME) as plays:
         left = cluster_without_lost(cluster, lost)
         with plays.step("Check the nodes"):
             facts = read_restore_facts(left, ())
-            found = restore_to_abort(restore_in_progress(facts), facts)
-        stages = "\n".join(f"  {name}  reached stage {stage or 'none'}" for name, stage in found.stages.items())
-        confirm(f"This goes back to the data {cluster.name} had before the restore of {found.backup}:\n{stages}")
+            in_progress = restore_to_abort(restore_in_progress(facts), facts)
+        stages = "\n".join(f"  {name}  reached stage {stage or 'none'}" for name, stage in in_progress.stages.items())
+        confirm(f"This rolls {cluster.name} back to before the restore of {in_progress.backup}:\n{stages}")
         facts = read_restore_facts(left, ())
-        restore_to_abort(restore_in_progress(facts), facts)  # somebody may have finished it meanwhile
+        restore_to_abort(restore_in_progress(facts), facts)  # another run may have finished it during the prompt
         play = ansible.play_on(
             cluster,
             "restore_abort.yml",
             limit="control_plane",
             lock_during_restore=True,
-            etcd_restore_id=found.restore,
+            etcd_restore_id=in_progress.restore,
             etcd_restore_lost=sorted(lost),
         ).without(lost)
         with plays.step(ABORT), plays.unlocked_at_a_failure(play):
             plays.apply(play)
-        if any(each.member for each in read_restore_facts(left, ()).values()):
+        if any(node.member for node in read_restore_facts(left, ()).values()):
             with plays.step("Check the cluster"):
                 RestoreCheck(cluster, listener, lost).check_cluster()
-        plays.run.report(restore=found.restore, backup=found.backup, stages=found.stages)
-        return found
+        plays.run.report(restore=in_progress.restore, backup=in_progress.backup, stages=in_progress.stages)
+        return in_progress
