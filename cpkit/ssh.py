@@ -43,6 +43,8 @@ CONNECT_TIMEOUT = 10.0  # seconds for a machine to greet
 DIAL_TIMEOUT = 4.0  # seconds, longer than the first two retransmissions of a lost SYN; a busy machine accepts at once
 # -k ignores an earlier password, so that sudo always asks for one or never does. Its messages must not be translated.
 SUDO = ("env", "LC_ALL=C", "sudo", "-k")
+SUDO_WITHOUT_PASSWORD: tuple[str, ...] = (*SUDO, "-n", "--")
+SUDO_WITH_PASSWORD = (*SUDO, "-S", "-p", "", "--")
 FAILED = 255  # what ssh exits with when the connection fails
 CHUNK = 1 << 20
 LARGEST_OUTPUT = 128 << 20  # bytes; kubectl's list of the 5000 nodes that Kubernetes supports has fewer
@@ -201,8 +203,9 @@ def _through(hops: Sequence[Hop]) -> tuple[str, ...]:
     return _options(f"ProxyCommand={program} -W '[%h]:%p' {shlex.join(words).replace('%', '%%')}")
 
 
+@cache
 def _look_up(name: str, options: tuple[str, ...]) -> Hop:
-    """Ask ssh what it makes of its configuration; it opens no connection."""
+    """Resolve a host's settings with `ssh -G`, once per process. This opens no connection."""
     argv = ("ssh", "-G", *options, "--", name)
     try:
         done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
@@ -287,15 +290,15 @@ def _share(hop: Hop, timeout: float, *probe: str, command: Sequence[str] = ()) -
 def _call(hop: Hop, *options: str, command: Sequence[str] = ()) -> int:
     """Call ssh for an open connection; never for a new one."""
     argv = (*hop.ssh("-T", *options, *_options("ControlMaster=no", "ProxyCommand=false")), *command)
-    with Path(os.devnull).open("r+b") as null:
-        process = subprocess.Popen(argv, stdin=null, stdout=null, stderr=null, start_new_session=True)
+    null = subprocess.DEVNULL
+    process = subprocess.Popen(argv, stdin=null, stdout=null, stderr=null, start_new_session=True)
+    timer = threading.Timer(PROBE_TIMEOUT, process.kill)  # wait() with a timeout would poll up to 50 ms apart
+    timer.start()
     try:
-        return process.wait(PROBE_TIMEOUT)
-    except subprocess.TimeoutExpired:
-        return FAILED
+        return process.wait()
     finally:
+        timer.cancel()
         process.kill()
-        process.wait()
 
 
 def _open(hop: Hop, timeout: float) -> None:
@@ -519,29 +522,32 @@ class Connection:
                 process.kill()
 
     def _as_root(self, timeout: float) -> tuple[tuple[str, ...], bytes]:
-        """Find out how to become root: what goes before `sh`, and the password that sudo reads first.
+        """Return the sudo command that goes before `sh`, and the password that it reads from stdin.
 
-        sudo reads a password from the command's own stdin, but only if its rules ask for one. So every command runs by
-        the same program, sh, and that is tried first: the password can neither be missing nor become a command's input.
+        sudo reads the password only if its rules require one. Every command therefore runs through `sh`, and that is
+        tested first, so the password is never missing and never becomes a command's input.
         """
         ssh = self.node.ssh
         if not ssh.become or self.user == "root":
             return (), b""
+        if not ssh.become_password:
+            return SUDO_WITHOUT_PASSWORD, b""
         if self._become is None:
-            become: tuple[str, ...] = (*SUDO, "-n", "--")
-            password = b""
-            done = self._execute(["true"], become, [password], timeout)
-            if done.rc and ssh.become_password:
-                become, password = (*SUDO, "-S", "-p", "", "--"), ssh.become_password.encode() + b"\n"
-                done = self._execute(["true"], become, [password], timeout)
-            if done.rc:
-                hint = f"Pass --ask-become-pass, or allow {self.user} to use sudo without a password."
-                if "must have a tty" in done.last_error:
-                    hint = f"Allow it without a terminal, in /etc/sudoers.d: Defaults:{self.user} !requiretty"
-                text = f"sudo failed for user {self.user}: {done.last_error.removeprefix('sudo: ')}"
-                raise SudoRefused(text, hint=hint, node=self.node.name)
+            become, password = SUDO_WITHOUT_PASSWORD, b""
+            try:
+                self._execute(["true"], become, [password], timeout)
+            except SudoRefused:
+                become, password = SUDO_WITH_PASSWORD, ssh.become_password.encode() + b"\n"
+                self._execute(["true"], become, [password], timeout)
             self._become = become, password
         return self._become
+
+    def _sudo_refused(self, reason: str) -> SudoRefused:
+        hint = f"Pass --ask-become-pass, or allow {self.user} to use sudo without a password."
+        if "must have a tty" in reason:
+            hint = f"Allow sudo without a terminal, in /etc/sudoers.d: Defaults:{self.user} !requiretty"
+        message = f"sudo failed for user {self.user}: {reason.removeprefix('sudo: ')}"
+        return SudoRefused(message, hint=hint, node=self.node.name)
 
     def _execute(
         self,
@@ -563,8 +569,10 @@ class Connection:
             most = limit + len(BEGIN)
             outputs = [_Output(cast("IO[bytes]", pipe), most, process) for pipe in (process.stdout, process.stderr)]
             process.stdin = process.stdout = process.stderr = None  # each thread closes its own
+            end = time.monotonic() + timeout
+            outputs[0].join(timeout)  # wakes up immediately, whereas wait() polls up to 50 ms apart
             try:
-                process.wait(timeout)
+                process.wait(max(0.0, end - time.monotonic()))
             except subprocess.TimeoutExpired as error:
                 hint = "The machine is overloaded or frozen, or the command waits for something."
                 text = f"`{what}` did not finish within {timeout:g} s"
@@ -579,6 +587,8 @@ class Connection:
         done = Completed(process.returncode, *(bytes(output.data).split(BEGIN.encode(), 1)[-1] for output in outputs))
         if done.rc == FAILED or done.rc < 0:
             raise Unreachable(f"SSH failed while running `{what}`: {done.last_error}", node=self.node.name)
+        if become and done.rc and BEGIN.encode() not in outputs[0].data:  # the command never started
+            raise self._sudo_refused(done.last_error)
         return done
 
 

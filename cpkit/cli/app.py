@@ -1,5 +1,7 @@
 """The command table, and the entry point that turns errors into messages and exit codes."""
 
+import atexit
+import gc
 import resource
 import sys
 from contextlib import suppress
@@ -117,6 +119,9 @@ def root(
 
 def main() -> None:
     """Run the command line and turn every CpkitError into a message and an exit code."""
+    # Imports create many objects and almost no garbage. Scanning them, also at exit, would be a quarter of a short run.
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
     with suppress(ValueError):  # the limit is already lower
         resource.setrlimit(resource.RLIMIT_CORE, (1, 1))  # core dumps would contain keys; 0 still dumps to a pipe
     try:

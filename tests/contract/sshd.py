@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from cpkit.inventory.cluster import Node, SshTarget
+from cpkit.ssh import _look_up
 from tests.contract.processes import descendants, free_port, wait_until_listening
 
 SSHD = Path("/usr/sbin/sshd")
@@ -128,6 +129,7 @@ def use_home(home: Path, patch: pytest.MonkeyPatch) -> None:
     )
     (programs / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh", path=os.defpath)} -F {home}/ssh_config "$@"\n')
     (programs / "ssh").chmod(0o755)
+    _look_up.cache_clear()
     patch.setenv("HOME", str(home))
     patch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
 

@@ -45,7 +45,7 @@ def test_include_match_and_comments_are_understood(config: Path) -> None:
         ("bastion", [f"{ME}@bastion:22"]),
         ("me@bastion:2222", ["me@bastion:2222"]),
         ("ssh://me@bastion:2222", ["me@bastion:2222"]),
-        ("[fd00::1]:2222", [f"{ME}@fd00::1:2222"]),
+        ("[fd00::1]:2222", [f"{ME}@[fd00::1]:2222"]),
         ("one,two@two:2", [f"{ME}@one:22", "two@two:2"]),
         ("none", []),
         ("", []),

@@ -175,7 +175,13 @@ def test_a_stream_can_be_the_input_of_a_command_with_sudo(server: Sshd) -> None:
     assert (done.rc, done.stdout) == (0, b"0\none two")
 
 
+def test_a_command_that_fails_like_sudo_is_not_a_refusal(server: Sshd) -> None:
+    with connect_as(server, "trusted") as connection:
+        script = "echo 'sudo: a password is required' >&2; exit 1"
+        assert connection.run(["sh", "-c", script], sudo=True, timeout=5).rc == 1
+
+
 def test_sudo_that_wants_a_terminal_is_named(server: Sshd) -> None:
     with connect_as(server, "seated") as connection, pytest.raises(SudoRefused, match="must have a tty") as refused:
         connection.run(["true"], sudo=True, timeout=5)
-    assert refused.value.hint == "Allow it without a terminal, in /etc/sudoers.d: Defaults:seated !requiretty"
+    assert refused.value.hint == "Allow sudo without a terminal, in /etc/sudoers.d: Defaults:seated !requiretty"
