@@ -7,6 +7,8 @@
 # make conformance    Run the Kubernetes conformance and NetworkPolicy tests in the demo lab; writes docs/conformance.md.
 # make certification  Run the conformance suite one spec at a time, which takes hours.
 # make bench          Run the benchmarks for docs/benchmarks.md. To run only some, see `python -m bench --help`.
+# make bench AGAINST=COMMIT
+#                     Compare the everyday commands with an earlier commit. SAVE=FILE also saves the results as JSON.
 # make versions       List upstream versions that are newer than those in cpkit/versions.yml. Needs Go.
 # make pictures       Redraw docs/health.svg.
 # make generate       Regenerate role defaults, argument specs, the example inventory, and the pages in docs/reference.
@@ -120,7 +122,7 @@ docs: $(VENV)/.docs-installed
 	$(BIN)/mkdocs build
 
 bench: upgrade-artifacts
-	$(BIN)/python -m bench
+	$(BIN)/python -m bench $(if $(AGAINST),--against $(AGAINST)) $(if $(SAVE),--save $(SAVE))
 
 clean:
 	-[ ! -x $(BIN)/cpkit ] || $(BIN)/cpkit lab down --all --yes

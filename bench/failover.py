@@ -62,7 +62,7 @@ def measure_failover(cluster: Cluster) -> Iterator[Row]:
 
 
 def _observe(request: Callable[[], str], clients: int, fault: Callable[[], object]) -> Traffic:
-    with traffic(request, clients) as seen:
+    with traffic(request, clients) as requests:
         fault()
         time.sleep(OBSERVED)
-    return seen
+    return requests

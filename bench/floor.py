@@ -1,4 +1,4 @@
-"""The floor of a bootstrap: what the machines need at the least, without Ansible and without checks."""
+"""The lower bound for a bootstrap: only what the hosts need to start, without Ansible or checks."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -10,7 +10,7 @@ from cpkit.lab.containers import path_on_node
 from cpkit.ssh import connect, fan_out
 
 TIMEOUT = 300.0
-# Without flannel, which the kubelet would start; the network that it has written makes the Node ready.
+# Excludes flannel, which the kubelet would start. Its CNI configuration is enough to make the node Ready.
 KUBELET_FILES = (
     "--exclude=flannel.service etc/cni etc/cpkit etc/kubernetes etc/containerd etc/systemd/system"
     " var/lib/kubelet/config.yaml"
@@ -32,7 +32,7 @@ UNPACK = """
 tar --extract --file=- --directory=/
 systemctl daemon-reload
 """
-# The kubelet starts when the endpoint answers: before that it would wait, and ask ever more rarely.
+# The kubelet starts once the endpoint responds, because it would back off before that.
 START = """
 systemctl start --no-block containerd {units}
 for server in {servers}; do
@@ -50,12 +50,12 @@ while not holder("{endpoint}", "{name}"):
 
 
 def read_files(cluster: Cluster) -> dict[str, bytes]:
-    """Read a tar of what a bootstrap has written on each machine, but for binaries and data."""
+    """Archive the files that a bootstrap wrote on each host, except binaries and data."""
     return _run(cluster, lambda node: f"tar --create --file=- --directory=/ {FILES[node.role]}", {})
 
 
 def start_by_hand(cluster: Cluster, files: Mapping[str, bytes]) -> float:
-    """Give fresh machines these files, and return the seconds until every API server and every Node is ready."""
+    """Unpack these files on new hosts, and return the seconds until every API server and node is ready."""
     binaries = _copy_binaries(cluster)
     began = time.monotonic()
     _run(cluster, lambda node: _script(cluster, node, binaries), files)
@@ -68,14 +68,14 @@ def _script(cluster: Cluster, node: Node, binaries: str) -> str:
     start = {"endpoint": cluster.endpoint, "name": node.name}
     if node.role == "worker":
         return UNPACK + binaries + START.format(units="", servers=cluster.endpoint, **start)
-    members = ",".join(f"{each.name}=https://{each.address}:2380" for each in cluster.control_plane)
+    members = ",".join(f"{peer.name}=https://{peer.address}:2380" for peer in cluster.control_plane)
     servers = f"127.0.0.1:6443 {cluster.endpoint}"
     first = FIRST_START.format(members=members)
     return first + UNPACK + binaries + START.format(units=CONTROL_PLANE, servers=servers, **start)
 
 
 def _copy_binaries(cluster: Cluster) -> str:
-    """Write the commands that put the binaries where the units look for them; what is the same is copied once."""
+    """Build a script that installs the binaries where the units expect them; identical files are hard-linked."""
     lines, copied = [], dict[str, str]()
     targets = (*cluster_targets(cluster.spec.kubernetes, cluster.spec.etcd), *runtime_targets(cluster.spec.kubernetes))
     for binary in by_name(map(fetch, targets)).values():
@@ -90,7 +90,7 @@ def _copy_binaries(cluster: Cluster) -> str:
 
 
 def _run(cluster: Cluster, script: Callable[[Node], str], stdin: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Run a script as root on every machine at once, and return what each printed."""
+    """Run a script as root on all hosts in parallel, and return the output of each."""
 
     def work(node: Node) -> bytes:
         with connect(node) as connection:
@@ -100,9 +100,9 @@ def _run(cluster: Cluster, script: Callable[[Node], str], stdin: Mapping[str, by
             raise CpkitError(done.last_error)
         return done.stdout
 
-    found = {}
+    outputs = {}
     for name, result in fan_out(cluster.nodes, work, deadline=TIMEOUT).items():
         if isinstance(result, CpkitError):
             raise result
-        found[name] = result
-    return found
+        outputs[name] = result
+    return outputs

@@ -1,4 +1,4 @@
-"""What is measured: a part's docstring is what the page says of it."""
+"""The benchmarks. The docstring of each part is its description on the results page."""
 
 import json
 import os
@@ -8,17 +8,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from statistics import mean, median
 from unittest.mock import patch
 
+from bench.commands import measure_commands
 from bench.failover import measure_failover
 from bench.floor import read_files, start_by_hand
 from bench.kubeadm import renew_by_hand, upgrade_by_hand
-from bench.lab import SIZES, fresh_machines, own_lab, settle
+from bench.lab import SIZES, TIMEOUT, clients, cpkit, failed_requests, fresh_machines, own_lab, require_success
 from bench.results import Row
 from cpkit.binaries.build import build
 from cpkit.binaries.cache import Cache, Silent
@@ -34,22 +34,20 @@ from cpkit.operations.lab.kubeadm import offer_version
 from cpkit.output.progress import TextView
 from cpkit.snapshot.etcd import open_member
 from cpkit.versions import version_table
-from tests.e2e.cluster import Cluster, ServiceRequests, bootstrap
+from tests.e2e.cluster import Cluster, bootstrap
 from tests.e2e.earlier import as_it_wrote_it, install
 from tests.e2e.kubeadm import kubeadm_cluster
-from tests.e2e.lab import run_cpkit
 from tests.e2e.load import Load, load
 from tests.e2e.many_secrets import create
 
-TIMEOUT = 3600.0  # seconds for a command on a machine that does other work too
-ROUNDS = 2  # of a bootstrap and its floor, in turns
-TURNS = 3  # of what takes seconds
+ROUNDS = 2  # alternating runs of a bootstrap and its lower bound
+REPEATS = 3  # for commands that take only seconds
 SECRETS = 3000
-VALUES, SIZE, TRANSACTION = 100_000, 2048, 100  # of the database that is backed up; etcd takes 128 operations at once
-MACHINES = 60  # of a large cluster
-TIMES = 10  # as large, where it is about growth
+VALUES, SIZE, TRANSACTION = 100_000, 2048, 100  # the backup test data; an etcd transaction allows 128 operations
+MACHINES = 60  # hosts in the large cluster
+TIMES = 10  # how much larger the large database is
 SNAPSHOT = "/var/lib/snapshot.db"
-# The kernel keeps a program's peak; that of getrusage would count the process it was forked from.
+# Reads the peak memory from /proc, because getrusage would include the parent process before the exec.
 WITH_PEAK = """
 import atexit, sys
 from pathlib import Path
@@ -71,12 +69,12 @@ def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
     """
     lab = cluster.lab
     words = ("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
-    described = load_inventory(lab.inventory)
-    files = read_files(described)
+    inventory = load_inventory(lab.inventory)
+    files = read_files(inventory)
     floors, seconds = [], []
     for _ in range(ROUNDS):
         fresh_machines(lab.name)
-        floors.append(start_by_hand(described, files))
+        floors.append(start_by_hand(inventory, files))
         fresh_machines(lab.name)
         seconds.append(cpkit(*words)[0])
     yield Row(
@@ -89,10 +87,6 @@ def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
         ratio_only=True,
     )
     cluster.wait_until_healthy()
-    settle()
-    yield Row("second run", cpkit(*words)[0], bound=15)
-    report = json.loads((lab.runs("bootstrap")[-1] / "report.json").read_text())
-    yield Row("changes in the second run", report["changed"], "", bound=0)
 
 
 def measure_kubeadm(folder: Path) -> Iterator[Row]:
@@ -104,7 +98,7 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
     upgrade also includes etcd and kube-proxy.
     """
     sizes, newest = Sizes(control_plane=3, balancers=1, workers=1), [*version_table().minors.values()][-1]
-    ensure(newest.kubernetes, newest.etcd)  # a download is not part of it
+    ensure(newest.kubernetes, newest.etcd)  # downloads are not timed
     kubeconfig = folder / "peer.conf"
 
     def under_load(change: Callable[..., object], *arguments: object) -> Load:
@@ -114,7 +108,7 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
 
     with own_lab() as lab:
         fresh_machines(lab.name, sizes)
-        made, cluster = kubeadm_cluster(lab), load_inventory(lab.inventory)
+        kubeadm_seconds, cluster = kubeadm_cluster(lab), load_inventory(lab.inventory)
         write_kubeconfig(cluster, kubeconfig, merge=False)
         theirs = [under_load(renew_by_hand, cluster)]
         offer_version(cluster, newest.kubernetes)
@@ -122,14 +116,14 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
 
         fresh_machines(lab.name, sizes)
         seconds, _ = cpkit("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(kubeconfig))
-        yield Row("`cpkit bootstrap`", seconds, peer="kubeadm", peer_value=made, bound=0.5, of_peer=True)
+        yield Row("`cpkit bootstrap`", seconds, peer="kubeadm", peer_value=kubeadm_seconds, bound=0.5, of_peer=True)
         commands = {"rotate-certs --all": (), "upgrade rolling": ("--to", str(newest.kubernetes), "--no-backup")}
         for (name, options), peer in zip(commands.items(), theirs, strict=True):
             ours = under_load(cpkit, *name.split(), *options, "-i", lab.name, "--yes")
             yield Row(f"`cpkit {name}`", ours.seconds, peer="kubeadm", peer_value=peer.seconds, bound=0.5, of_peer=True)
-            asked = f"kubeadm, out of {peer.requests}"
+            baseline = f"kubeadm, out of {peer.requests}"
             yield Row(
-                f"failed requests, out of {ours.requests}", len(ours.errors), "", asked, len(peer.errors), bound=0
+                f"failed requests, out of {ours.requests}", len(ours.errors), "", baseline, len(peer.errors), bound=0
             )
             yield Row("longest gap between responses", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
 
@@ -146,15 +140,15 @@ def measure_runtime(folder: Path) -> Iterator[Row]:
         fresh_machines(lab.name, Sizes(control_plane=3, balancers=1, workers=1))
         as_it_wrote_it(lab)
         cluster = Cluster(lab, folder / "earlier.conf", "")
-        fetch_binaries(load_inventory(lab.inventory), TextView())  # a download is not part of it
+        fetch_binaries(load_inventory(lab.inventory), TextView())  # downloads are not timed
         began = time.monotonic()
         earlier("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
-        made = time.monotonic() - began
+        bootstrap_seconds = time.monotonic() - began
         cpkit("lab", "web", lab.name)
         pods, before = cluster.pods(), cluster.restarts()
         with clients(cluster) as (api, service):
             seconds, _ = cpkit("reconfigure", "-i", lab.name, "--yes")
-        yield Row("`cpkit reconfigure`", seconds, peer="bootstrap with 908d81f", peer_value=made)
+        yield Row("`cpkit reconfigure`", seconds, peer="bootstrap with 908d81f", peer_value=bootstrap_seconds)
         runtimes = cluster.kubectl("get", "nodes", "-o", "jsonpath={..containerRuntimeVersion}").split()
         wanted = f"containerd://{table.minor(table.unnamed).containerd}"
         others = len(runtimes) - runtimes.count(wanted)
@@ -180,7 +174,7 @@ def measure_health(cluster: Cluster) -> Iterator[Row]:
     layout = known_layout(cluster.lab.name)
     etcdctl = ssh_command(layout, layout.machine("cp1"), ["sudo", *ETCDCTL, "endpoint", "health", "--cluster"])
     ours, theirs = [], []
-    for _ in range(TURNS):
+    for _ in range(REPEATS):
         ours.append(cpkit("health", "-i", cluster.lab.name)[0])
         began = time.monotonic()
         subprocess.run(etcdctl, capture_output=True, check=True, timeout=60)
@@ -192,9 +186,9 @@ def measure_health(cluster: Cluster) -> Iterator[Row]:
 def measure_memory(cluster: Cluster) -> Iterator[Row]:
     """Measures the resident memory of each service, and the peak memory of the cpkit process, excluding Ansible."""
     line = RESIDENT.format(units=" ".join((*UNITS["control_plane"], *KUBELET_UNITS)))
-    told = cluster.on_each(line, ["cp1", "wk1"])
+    output = cluster.on_each(line, ["cp1", "wk1"])
     for node, where in (("cp1", "a control-plane node"), ("wk1", "a worker")):
-        for unit, size in map(str.split, told[node].splitlines()):
+        for unit, size in map(str.split, output[node].splitlines()):
             yield Row(f"{unit} on {where}", int(size) * 1024 / 1e6, "MB")
     kubeconfig = str(cluster.kubeconfig)
     yield Row("`cpkit health`", measured("health", "-i", cluster.lab.name).memory, "MB")
@@ -211,25 +205,11 @@ def measure_rotation(cluster: Cluster) -> Iterator[Row]:
     yield from failed_requests(api, service)
     began = time.monotonic()
     create(cluster, tls_context(cluster.kubeconfig.read_text()), SECRETS)
-    made = SECRETS / (time.monotonic() - began)
-    _, told = cpkit("encryption", "rotate", "-i", name, "--yes", "--no-backup", "--output", "json")
-    rate = json.loads(told.splitlines()[-1])["rate"]
+    creation_rate = SECRETS / (time.monotonic() - began)
+    _, output = cpkit("encryption", "rotate", "-i", name, "--yes", "--no-backup", "--output", "json")
+    rate = json.loads(output.splitlines()[-1])["rate"]
     peer = "creating the same Secrets through the API"
-    yield Row("`cpkit encryption rotate`", rate, "Secrets/s", peer=peer, peer_value=made, bound=50)
-
-
-def measure_upgrade(cluster: Cluster) -> Iterator[Row]:
-    """Upgrades Kubernetes and etcd to the newest minor version, while clients query the API and a Service."""
-    newest = [*version_table().minors.values()][-1]
-    ensure(newest.kubernetes, newest.etcd)  # a download is not part of it
-    words = ("upgrade", "rolling", "-i", cluster.lab.name, "--to", str(newest.kubernetes), "--yes", "--no-backup")
-    with clients(cluster) as (api, service):
-        seconds, _ = cpkit(*words)
-    steps = json.loads((cluster.lab.runs("upgrade")[-1] / "report.json").read_text())["steps"]
-    kubelets = sum(step["seconds"] for step in steps if "kubelet on" in step["step"])
-    yield Row("three control-plane nodes", seconds - kubelets, bound=180)
-    yield Row("five kubelets, including drains", kubelets)
-    yield from failed_requests(api, service)
+    yield Row("`cpkit encryption rotate`", rate, "Secrets/s", peer=peer, peer_value=creation_rate, bound=50)
 
 
 def measure_backup(cluster: Cluster) -> Iterator[Row]:
@@ -242,18 +222,18 @@ def measure_backup(cluster: Cluster) -> Iterator[Row]:
     recipient = cpkit("backup", "key", key)[1].strip()
     fill_database(cluster)
     ours, theirs = [], []
-    for _ in range(TURNS):
-        _, told = cpkit("backup", "etcd", "-i", name, *store, "--recipient", recipient, "--output", "json")
-        taken = json.loads(told.splitlines()[-1])
-        ours.append(taken["bytes_per_second"] / 1e6)
+    for _ in range(REPEATS):
+        _, output = cpkit("backup", "etcd", "-i", name, *store, "--recipient", recipient, "--output", "json")
+        result = json.loads(output.splitlines()[-1])
+        ours.append(result["bytes_per_second"] / 1e6)
         saved = seconds_on_node(cluster, f"{' '.join(ETCDCTL)} snapshot save {SNAPSHOT}")
-        theirs.append(taken["backup"]["snapshot"]["size"] / 1e6 / saved)
+        theirs.append(result["backup"]["snapshot"]["size"] / 1e6 / saved)
     peer, value = "`etcdctl snapshot save`", median(theirs)
     yield Row("`cpkit backup etcd`", median(ours), "MB/s", peer=peer, peer_value=value, bound=0.3, of_peer=True)
     etcdutl = f"/opt/cpkit/etcd/current/etcdutl snapshot restore {SNAPSHOT} --data-dir /var/lib/restored"
     peer, value = "`etcdutl snapshot restore`", seconds_on_node(cluster, etcdutl)
-    _, told = cpkit("backup", "verify", "latest", *store, "--identity", key, "--drill", "--output", "json")
-    drill = json.loads(told)[0]["drill"]["seconds"]
+    _, output = cpkit("backup", "verify", "latest", *store, "--identity", key, "--drill", "--output", "json")
+    drill = json.loads(output)[0]["drill"]["seconds"]
     yield Row("restore drill, until its API server is ready", drill, peer=peer, peer_value=value)
     words = ("restore", "etcd", "latest", "-i", name, *store, "--identity", key, "--confirm", name, "--no-backup")
     yield Row("`cpkit restore etcd`, until the cluster is healthy", cpkit(*words)[0], peer=peer, peer_value=value)
@@ -278,12 +258,12 @@ def measure_size(folder: Path) -> Iterator[Row]:
                 *("--confirm", lab.name, "--no-backup", "--again"),
             ),
         }
-        found = []
+        efforts = []
         few = VALUES // 4
         for written, values in ((0, few), (few, TIMES * few)):
             fill_database(alone, written, values, 4 * SIZE)
-            found.append({name: measured(*words, *store) for name, words in commands.items()})
-    small, large = found
+            efforts.append({name: measured(*words, *store) for name, words in commands.items()})
+    small, large = efforts
     for name, now in large.items():
         before = small[name]
         yield Row(name, now.seconds, peer="200 MB", peer_value=before.seconds, bound=TIMES, of_peer=True)
@@ -298,7 +278,7 @@ def measure_machines(folder: Path) -> Iterator[Row]:
     All hosts share the CPU with cpkit, so the elapsed time includes their work. The CPU time includes Ansible, but not
     the hosts.
     """
-    found = []
+    efforts = []
     for sizes in (SIZES, replace(SIZES, workers=MACHINES - 5)):
         with own_lab() as lab:
             fresh_machines(lab.name, sizes)
@@ -307,8 +287,8 @@ def measure_machines(folder: Path) -> Iterator[Row]:
                 "`cpkit bootstrap`": ("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", path),
                 "`cpkit health`": ("health", "-i", lab.name),
             }
-            found.append({name: measured(*words) for name, words in commands.items()})
-    few, many = found
+            efforts.append({name: measured(*words) for name, words in commands.items()})
+    few, many = efforts
     for name, now in many.items():
         before = few[name]
         for what, unit in (("seconds", "s"), ("processor", "s"), ("memory", "MB")):
@@ -317,18 +297,18 @@ def measure_machines(folder: Path) -> Iterator[Row]:
             yield Row(title, ours, unit, peer="7 hosts", peer_value=theirs, bound=MACHINES / 7, of_peer=True)
 
 
-# In the order in which one cluster goes through them: the last ones leave it larger and newer.
+# These share one cluster, in this order, because the last ones add data to it.
 ONE_CLUSTER: Mapping[str, Callable[[Cluster], Iterator[Row]]] = {
     "bootstrap": measure_bootstrap,
     "health": measure_health,
     "memory": measure_memory,
     "failover": measure_failover,
     "rotation": measure_rotation,
-    "upgrade": measure_upgrade,
     "backup": measure_backup,
 }
-# These make labs of their own, beside which no other may run. They are given a folder.
+# These create their own labs, and no other lab may run at the same time. They receive a temporary directory.
 OWN_LABS: Mapping[str, Callable[[Path], Iterator[Row]]] = {
+    "commands": measure_commands,
     "kubeadm": measure_kubeadm,
     "runtime": measure_runtime,
     "size": measure_size,
@@ -337,24 +317,9 @@ OWN_LABS: Mapping[str, Callable[[Path], Iterator[Row]]] = {
 PARTS = {**ONE_CLUSTER, **OWN_LABS}
 
 
-def cpkit(*words: str) -> tuple[float, str]:
-    """Run cpkit as its user would; return how many seconds it took, and what it printed."""
-    began = time.monotonic()
-    done = run_cpkit(*words, timeout=TIMEOUT)
-    seconds = time.monotonic() - began
-    _require_success(words[0], done)
-    return seconds, done.stdout
-
-
-def _require_success(command: str, done: subprocess.CompletedProcess[str]) -> None:
-    if done.returncode:
-        sys.stderr.write(done.stdout + done.stderr)
-        raise RuntimeError(f"cpkit {command} ended with {done.returncode}: {done.stderr.rpartition('Error: ')[2]}")
-
-
 @dataclass(frozen=True)
 class Effort:
-    """What a command took: seconds, those of a processor with Ansible's, and the peak of its own process in MB."""
+    """The cost of a command: elapsed seconds, CPU seconds including Ansible, and cpkit's own peak memory in MB."""
 
     seconds: float
     processor: float
@@ -362,12 +327,12 @@ class Effort:
 
 
 def measured(*words: str) -> Effort:
-    """Run cpkit, and measure what it takes."""
+    """Run cpkit, and measure its time and memory."""
     argv = [sys.executable, "-c", WITH_PEAK, *words]
     began, used = time.monotonic(), _processor()
     done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     seconds = time.monotonic() - began
-    _require_success(words[0], done)
+    require_success(words[0], done)
     (size,) = re.findall(r"VmHWM:\s+(\d+) kB", done.stderr)
     return Effort(seconds, _processor() - used, int(size) * 1024 / 1e6)
 
@@ -377,32 +342,14 @@ def _processor() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-@contextmanager
-def clients(cluster: Cluster) -> Iterator[tuple[Load, ServiceRequests]]:
-    """Ask the API and the Service web while the body runs."""
-    cpkit("lab", "web", cluster.lab.name)
-    with load(cluster.kubeconfig, each=1, pace=0.2) as api, cluster.requests_to_service() as service:
-        yield api, service
-
-
-def failed_requests(api: Load, service: ServiceRequests) -> Iterator[Row]:
-    yield Row(f"failed API requests, out of {api.requests}", len(api.failures), "", bound=0)
-    dropped = len(api.errors) - len(api.failures)
-    yield Row("other requests that timed out or were dropped during an etcd leader change", dropped, "")
-    yield Row("longest gap between API responses", api.longest_gap, bound=1)
-    yield Row("longest wait of a single API client", api.longest_wait, bound=3)
-    asked = service.answered + service.failed
-    yield Row(f"failed Service requests, out of {asked}", service.failed, "", bound=0)
-
-
 def seconds_on_node(cluster: Cluster, line: str) -> float:
-    """Run a command on a control-plane node, and return how many seconds it took there, without SSH."""
+    """Run a command on a control-plane node, and return its duration in seconds, excluding SSH."""
     timed = f"began=$(date +%s%N); {line} >&2 && echo $(($(date +%s%N) - began))"
     return int(cluster.on_each(timed, ["cp1"], timeout=300)["cp1"]) / 1e9
 
 
 def fill_database(cluster: Cluster, written: int = 0, values: int = VALUES, size: int = SIZE) -> None:
-    """Write values that do not compress, beside the objects of Kubernetes and what was written before."""
+    """Add random values to etcd until it holds `values` of them, next to the Kubernetes objects."""
     with open_member(load_inventory(cluster.lab.inventory).control_plane[0], timeout=60) as client:
         put, transaction = client.etcd3.transactions.put, client.etcd3.transaction
         for begin in range(written, values, TRANSACTION):

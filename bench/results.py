@@ -1,4 +1,4 @@
-"""What was measured, and the page that shows it."""
+"""Benchmark results, and the page that shows them."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,8 @@ from pathlib import Path
 INTRO = """\
 # Benchmarks
 
-`make bench` runs these benchmarks, and `python -m bench --write` updates this page.
+`make bench` runs these benchmarks, and `python -m bench --write` updates this page. `make bench AGAINST=COMMIT` \
+compares the [everyday commands](#commands) with an earlier commit.
 
 Unless a section says otherwise, the lab has three control-plane nodes, two load balancers, and two workers. They are \
 containers that share one host with cpkit and any other load, so the ratios are more meaningful than the absolute \
@@ -20,7 +21,7 @@ COLUMNS = ("Measurement", "Result", "Baseline", "Ratio")
 
 @dataclass(frozen=True)
 class Row:
-    """One measurement, what it is compared with, and its bound: a minimum for a rate, a maximum for anything else."""
+    """One measurement, its baseline, and its target: a minimum for a rate, a maximum for anything else."""
 
     what: str
     value: float
@@ -65,11 +66,11 @@ class Row:
 
 @dataclass(frozen=True)
 class Part:
-    """The measurements of one subject; `failed` says why some are missing."""
+    """The measurements of one subject; `failed` explains why some are missing."""
 
     about: str
     date: str
-    load: float  # of the machine, before
+    load: float  # the load average before the run
     rows: tuple[Row, ...]
     failed: str = ""
     cpu: str = "an unrecorded processor"
@@ -100,7 +101,7 @@ class Results:
 
 
 def read_results(path: Path) -> Results:
-    """Read what `save` has written."""
+    """Read results that `Results.save` wrote."""
     body = json.loads(path.read_text())
     parts = {
         name: Part(**part | {"rows": tuple(Row(**row) for row in part["rows"])}) for name, part in body["parts"].items()

@@ -13,14 +13,20 @@ from tests.e2e.lab import TIMEOUT, Lab
 ROOT = Path(__file__).parents[2]
 
 
-def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
-    """Install a release from git into its own virtual environment, and return a function that runs it."""
+def create_venv(release: str, folder: Path, constraints: str = "") -> None:
+    """Install a release from git into a new virtual environment, `venv` in the folder, with pip constraints."""
     done = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True)
-    (folder / "source").mkdir(parents=True)
+    (folder / "source").mkdir(parents=True, exist_ok=True)
+    (folder / "constraints.txt").write_text(constraints)
     subprocess.run(["tar", "--extract"], input=done.stdout, cwd=folder / "source", check=True)
-    subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
-    pip = (folder / "venv" / "bin" / "python", "-m", "pip", "install", "--quiet", "--editable")
-    subprocess.run([*pip, f"{folder}/source[lab,operator,s3]"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", folder / "venv"], check=True)
+    pip = (folder / "venv" / "bin" / "python", "-m", "pip", "install", "--quiet", "-c", folder / "constraints.txt")
+    subprocess.run([*pip, "--editable", f"{folder}/source[lab,operator,s3]"], check=True)
+
+
+def install(release: str, folder: Path, **variables: str) -> Callable[..., str]:
+    """Install a release, and return a function that runs it."""
+    create_venv(release, folder)
 
     def earlier(*words: str) -> str:
         command, environment = [str(folder / "venv" / "bin" / "cpkit"), *words], os.environ | variables

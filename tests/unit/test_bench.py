@@ -2,6 +2,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.commands import compare
 from bench.results import Part, Results, Row, read_results
 
 
@@ -36,3 +37,14 @@ def test_the_published_page_has_every_ratio_and_no_targets():
     page = Results({}, {"part": Part("", "today", 1.0, (slow, repeated), cpu="2 x any")}).page(published=True)
     assert "| slow | 30 s | kubeadm: 10 s | 3.00 |\n| repeated |  | etcdctl | 7.00 |\n" in page
     assert "2 x any" in page
+
+
+def test_a_comparison_applies_the_target_only_to_the_time():
+    ours = [Row("upgrade", 60), Row("failed, out of 10", 0, "", bound=0), Row("only ours", 1)]
+    theirs = [Row("upgrade", 100), Row("failed, out of 30", 2, "", bound=0)]
+    seconds, failed, unpaired = compare(ours, theirs, "abc1234", 0.5)
+    assert (seconds.peer, seconds.peer_value, seconds.met) == ("abc1234", 100, False)
+    assert (failed.peer, failed.peer_value, failed.met) == ("abc1234, out of 30", 2, True)
+    assert unpaired == ours[2]
+    assert next(compare(ours, theirs, "abc1234", 0.7)).met
+    assert list(compare(ours, [], "", 0.5)) == ours
