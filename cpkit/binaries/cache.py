@@ -147,15 +147,9 @@ class Entry:
 
     @property
     def binaries(self) -> tuple[Binary, ...]:
+        version, files = self.target.version, self.files
         return tuple(
-            Binary(
-                name,
-                component,
-                self.target.version,
-                self.directory / name,
-                self.files[name]["sha256"],
-                self.files[name]["size"],
-            )
+            Binary(name, component, version, self.directory / name, files[name]["sha256"], files[name]["size"])
             for component, names in self.target.product.components.items()
             for name in names
         )
@@ -212,7 +206,8 @@ class Cache:
         try:
             record = json.loads((directory / RECORD).read_text())
             files = {file["name"]: file for file in record["files"]}
-            entry = Entry(target, directory, Origin(**record["origin"]), _time(record["fetched"]), files)
+            fetched = datetime.fromisoformat(record["fetched"]).astimezone(UTC)
+            entry = Entry(target, directory, Origin(**record["origin"]), fetched, files)
         except (OSError, ValueError, KeyError, TypeError):
             return None
         return entry if record["schema"] == RECORD_SCHEMA and files.keys() == set(target.product.binaries) else None
@@ -278,10 +273,6 @@ class Cache:
         shutil.rmtree(directory, ignore_errors=True)  # only a damaged entry is ever replaced
         staging.rename(directory)
         return Entry(target, directory, origin, fetched, {str(file["name"]): file for file in files})
-
-
-def _time(text: str) -> datetime:
-    return datetime.fromisoformat(text).astimezone(UTC)
 
 
 def _size_and_time(path: Path) -> tuple[int, int]:

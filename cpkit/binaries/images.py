@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, METRICS_SERVER, PAUSE, Files, OwnImage, Target
+from cpkit.binaries.cache import AGNHOST, COREDNS, FLANNEL, METRICS_SERVER, PAUSE, Files, OwnImage, Target, sha256_of
 from cpkit.errors import CpkitError
 
 OCI = "application/vnd.oci.image"
@@ -78,8 +78,7 @@ def write_image(binary: Path, image: Image, arch: str, archive: Path) -> None:
         entry.size, entry.mode = binary.stat().st_size, 0o755
         with binary.open("rb") as content:
             tar.addfile(entry, content)
-    with layer.open("rb") as content:
-        digest = hashlib.file_digest(content, "sha256").hexdigest()
+    digest, size = sha256_of(layer), layer.stat().st_size
     config = _json(
         {
             "architecture": arch,
@@ -93,13 +92,7 @@ def write_image(binary: Path, image: Image, arch: str, archive: Path) -> None:
             "schemaVersion": 2,
             "mediaType": MANIFESTS[0],
             "config": _descriptor(config, f"{OCI}.config.v1+json"),
-            "layers": [
-                {
-                    "mediaType": f"{OCI}.layer.v1.tar",
-                    "digest": f"sha256:{digest}",
-                    "size": layer.stat().st_size,
-                }
-            ],
+            "layers": [{"mediaType": f"{OCI}.layer.v1.tar", "digest": f"sha256:{digest}", "size": size}],
         }
     )
     write_archive(image, manifest, {digest: layer, hashlib.sha256(config).hexdigest(): config}, archive)

@@ -295,10 +295,8 @@ def all_names() -> tuple[str, ...]:
 
 def inspect(name: str) -> Lab:
     layout, existing = known_layout(name), containers(find_engine(), name)
-    states = {
-        machine.name: existing[machine.name].state.status if machine.name in existing else "missing"
-        for machine in layout.machines
-    }
+    names = [machine.name for machine in layout.machines]
+    states = {node: existing[node].state.status if node in existing else "missing" for node in names}
 
     def killed(machine: Machine) -> int:
         with engine_errors("cannot read the OOM kill count", node=machine.name):

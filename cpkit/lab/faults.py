@@ -4,14 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 from cpkit.errors import CpkitError, UsageError
-from cpkit.lab.containers import (
-    Progress,
-    containers,
-    is_missing,
-    on_each,
-    resume,
-    wait_for_boot,
-)
+from cpkit.lab.containers import Progress, containers, is_missing, on_each, resume, wait_for_boot
 from cpkit.lab.engine import engine_errors, find_engine
 from cpkit.lab.layout import Layout, Machine
 

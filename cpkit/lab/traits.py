@@ -32,10 +32,8 @@ def parse(text: str) -> tuple[str, ...]:
     known = {*harmless(), *refused()}
     for name in names:
         if name not in {*known, EVERY}:
-            supported = f"Supported traits, all selected by {EVERY!r}: {', '.join(harmless())}."
-            raise UsageError(
-                f"unknown trait {name!r}", hint=f"{supported} Refused by preflight: {', '.join(refused())}."
-            )
+            hint = f"Supported ({EVERY!r} selects them all): {', '.join(harmless())}. Refused by preflight: "
+            raise UsageError(f"unknown trait {name!r}", hint=f"{hint}{', '.join(refused())}.")
     return tuple(sorted({*names} - {EVERY}))
 
 

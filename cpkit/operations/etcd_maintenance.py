@@ -8,7 +8,7 @@ from time import monotonic
 from cpkit.change.frame import open_change
 from cpkit.change.members import Handover, MemberAccess, hand_over_leadership, members_over_ssh
 from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
-from cpkit.etcd.client import Alarm, EtcdError, EtcdRefused, MemberStatus
+from cpkit.etcd.client import Alarm, EtcdError, EtcdRefused
 from cpkit.health.checks import Finding, judge, raise_blocking, wait_until_healthy
 from cpkit.health.etcd import MIB
 from cpkit.health.maintenance import (
@@ -167,11 +167,7 @@ def _refuse_lasting_alarms(snapshot: Snapshot, raised: tuple[RaisedAlarm, ...]) 
 
 def _serving_members(snapshot: Snapshot) -> tuple[str, ...]:
     """List the members where a linearizable read succeeded."""
-
-    def serves(status: MemberStatus) -> bool:
-        return not status.error and not status.linearizable
-
-    return tuple(name for name, status in snapshot.etcd.statuses.items() if serves(status))
+    return tuple(name for name, status in snapshot.etcd.statuses.items() if not (status.error or status.linearizable))
 
 
 BACK_TIMEOUT = 60.0  # seconds for a member to be healthy again
@@ -293,11 +289,8 @@ def _await_back(members: MemberAccess, node: str, options: DefragOptions, listen
         return why_not_back(snapshot, node, nospace=options.nospace)
 
     _, findings = wait_until_healthy(members.look, judge, deadline=BACK_TIMEOUT, show=listener.status)
-    raise_blocking(
-        findings,
-        f"{node} did not become healthy within {scaled(BACK_TIMEOUT):.0f} s",
-        "No other member was changed. See: cpkit health",
-    )
+    text = f"{node} did not become healthy within {scaled(BACK_TIMEOUT):.0f} s"
+    raise_blocking(findings, text, "No other member was changed. See: cpkit health")
 
 
 def refuse_obstacles(planned: DefragPlan) -> None:

@@ -101,9 +101,7 @@ def read_csr_directory(path: Path, nodes: tuple[str, ...]) -> CsrDirectory:
     places = [(node, leaf) for node in nodes for leaf in LEAF_NAMES]
     known = {file_name(place, kind): place for place in places for kind in ("csr", *CERTIFICATES)}
     if path.exists() and not path.is_dir():
-        raise UsageError(
-            f"{path} is not a directory", hint="Pass a directory to --csr-dir; cpkit creates it if needed."
-        )
+        raise UsageError(f"{path} is not a directory", hint="--csr-dir takes a new or existing directory.")
     try:
         files = {str(file.relative_to(path)): file for file in sorted(path.rglob("*")) if file.is_file()}
         certificates = {
@@ -217,18 +215,14 @@ def check_certificates(
         )
     answered = {}
     for node, pems in certificates.items():
-        complete = pems.keys() >= waiting[node].requests.keys()
-        answered[node] = (
-            [REQUESTS] if complete else [request_path(leaf, kind) for leaf in pems for kind in ("key", "csr")]
-        )
+        files = [request_path(leaf, kind) for leaf in pems for kind in ("key", "csr")]
+        answered[node] = [REQUESTS] if pems.keys() >= waiting[node].requests.keys() else files
     return SignedCertificates(certificates, answered)
 
 
 def _is_in_use(facts: NodeFacts, leaf: str, pem: str) -> bool:
-    wanted = fingerprint(pem)
-    return bool(wanted) and any(
-        cert.path == leaf_path(leaf) and cert.fingerprint == wanted for cert in facts.certificates
-    )
+    in_use = {cert.fingerprint for cert in facts.certificates if cert.path == leaf_path(leaf) and cert.fingerprint}
+    return fingerprint(pem) in in_use
 
 
 def install_pass(signed: SignedCertificates) -> Pass:
@@ -314,10 +308,7 @@ class ExternalCaRun:
             self._install_on_nodes(signed)
             old, new = _serials(self.snapshot), _serials(collect(self.cluster))
             self.done.installed = tuple((place, new[place]) for place in places)
-            renewed = [
-                {"node": node, "leaf": leaf, "old": old.get((node, leaf), ""), "new": new[node, leaf]}
-                for node, leaf in places
-            ]
+            renewed = [{"node": at[0], "leaf": at[1], "old": old.get(at, ""), "new": new[at]} for at in places]
             self.plays.run.report(renewed=renewed)
         self.done.availability = monitor.availability
         if self.options.kubeconfig:
@@ -354,9 +345,8 @@ def rotate_with_external_ca(
         with plays.step("Read the state of the cluster"):
             snapshot = collect_from_all(cluster)
             for name, why in unread_nodes(snapshot).items():
-                raise Unreachable(
-                    f"cannot read the node's certificates: {why}", node=name, hint=snapshot.nodes[name].hint
-                )
+                hint = snapshot.nodes[name].hint
+                raise Unreachable(f"cannot read the node's certificates: {why}", node=name, hint=hint)
             contents = read_csr_directory(csr_dir, tuple(node.name for node in certified_nodes(cluster)))
             waiting, done = read_requests(cluster), ExternalCaResult(plays.run.directory)
         run = ExternalCaRun(cluster, options, confirm, plays, snapshot, contents, waiting, done)

@@ -24,13 +24,7 @@ from cpkit.health.certificates import judge_handshakes
 from cpkit.health.checks import raise_blocking, wait_until_healthy
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import Api, admin_api, check_kubeconfig_path, kubectl, with_authority, write_kubeconfig
-from cpkit.pki.authorities import (
-    PUBLIC_CERTIFICATES,
-    SERVICE_ACCOUNT_PUBLIC,
-    SHARED_FILES,
-    Authorities,
-    ca_file_of,
-)
+from cpkit.pki.authorities import PUBLIC_CERTIFICATES, SERVICE_ACCOUNT_PUBLIC, SHARED_FILES, Authorities, ca_file_of
 from cpkit.pki.ca_rotation import (
     FILES,
     STAGES,
@@ -171,11 +165,9 @@ def services_to_restart(stage: Stage, names: Iterable[Name]) -> tuple[str, ...]:
 
 
 def stage_pass(stage: Stage, new: Mapping[Name, str], variables: Mapping[str, object]) -> Pass:
-    units = services_to_restart(stage, new)
+    units, done = services_to_restart(stage, new), stage_done(stage, new)
     variables = {**variables, "ca_rotation_stage": stage, "ca_rotation_restart": list(units)}
-    return Pass(
-        STAGE_TITLES[stage], PLAYBOOK, stage_done(stage, new), variables, tags="nodes", stops_etcd=ETCD in units
-    )
+    return Pass(STAGE_TITLES[stage], PLAYBOOK, done, variables, tags="nodes", stops_etcd=ETCD in units)
 
 
 def stage_done(stage: Stage, new: Mapping[Name, str]) -> Callable[[Snapshot, str], bool]:
@@ -219,10 +211,8 @@ def _leaves_issued(facts: NodeFacts, new: Mapping[Name, str]) -> bool:
     """Return whether the new CAs have issued every leaf certificate."""
     fingerprints = {FILES[name][0]: mark for name, mark in new.items()}
     signers = {certificate.path: certificate.signer for certificate in facts.certificates}
-    paths = map(leaf_path, LEAF_NAMES)
-    return all(
-        signers.get(path) == fingerprints[ca_file_of(path)] for path in paths if ca_file_of(path) in fingerprints
-    )
+    paths = (path for path in map(leaf_path, LEAF_NAMES) if ca_file_of(path) in fingerprints)
+    return all(signers.get(path) == fingerprints[ca_file_of(path)] for path in paths)
 
 
 def seconds_issuing(snapshot: Snapshot, names: Collection[Name]) -> float:

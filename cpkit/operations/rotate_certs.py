@@ -118,9 +118,7 @@ def require_ca_keys(snapshot: Snapshot, nodes: tuple[str, ...], hint: str = "") 
     for node in nodes:
         for ca in snapshot.nodes[node].certificates:
             if ca.path in signing and ca.key == "absent":
-                raise Refused(
-                    f"the key of {short_path(ca.path)} is missing, so cpkit cannot sign", node=node, hint=hint
-                )
+                raise Refused(f"cannot sign: the key of {short_path(ca.path)} is missing", node=node, hint=hint)
 
 
 def format_rotation_plan(cluster: str, plan: RotationPlan) -> str:
@@ -281,9 +279,8 @@ def _wait_until_recovered(cluster: Cluster, plan: RotationPlan, listener: Listen
     others = cluster.layout.addon_checks
 
     def check(snapshot: Snapshot) -> tuple[Finding, ...]:
-        return tuple(
-            finding for finding in judge(snapshot) if finding.node not in plan.unknown and finding.check not in others
-        )
+        findings = (finding for finding in judge(snapshot) if finding.check not in others)
+        return tuple(finding for finding in findings if finding.node not in plan.unknown)
 
     _, findings = wait_until_healthy(lambda: collect(cluster), check, deadline=RECOVERY_TIMEOUT, show=listener.status)
     raise_blocking(findings, "certificates are renewed, but the cluster is not healthy yet", "See: cpkit health")

@@ -241,9 +241,8 @@ async def _carry_out(operator: Operator, control_plane: Object, change: Change) 
         operator.retries.pop(change.reason, None)
         if change.version:
             operator.status["appliedVersion"] = change.version
-    await post_event(
-        operator, control_plane, ended.reason, ended.message, "Normal" if ended is operator.done else "Warning"
-    )
+    kind = "Normal" if ended is operator.done else "Warning"
+    await post_event(operator, control_plane, ended.reason, ended.message, kind)
     return ended
 
 

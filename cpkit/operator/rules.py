@@ -87,10 +87,8 @@ def timestamp(at: datetime) -> str:
 
 def in_window(windows: Sequence[Mapping[str, Any]], now: datetime) -> bool:
     """Return whether a maintenance window is open. Without any windows, changes are always allowed."""
-    opened = (
-        (last_time(window["start"], window["timeZone"], now), timedelta(hours=window["hours"])) for window in windows
-    )
-    return not windows or any(now < start + length for start, length in opened)
+    starts = ((last_time(window["start"], window["timeZone"], now), window["hours"]) for window in windows)
+    return not windows or any(now < start + timedelta(hours=hours) for start, hours in starts)
 
 
 def last_time(schedule: str, zone: str, now: datetime) -> datetime:
@@ -231,10 +229,12 @@ def unread_status(
 def count_expiring(snapshot: Snapshot, due: Iterable[DueLeaf], days: float) -> int:
     """Count the due certificates that are expiring. The others only differ from an inventory that may be stale."""
     installed = {
-        cert.fingerprint: cert for node in snapshot.nodes.values() for cert in node.certificates if not cert.error
+        cert.fingerprint: HeldLeaf(cert.path, cert.fingerprint, cert.not_before, cert.not_after)
+        for node in snapshot.nodes.values()
+        for cert in node.certificates
+        if not cert.error
     }
-    certificates = (installed[leaf.fingerprint] for leaf in due if leaf.fingerprint in installed)
-    leaves = (HeldLeaf(cert.path, cert.fingerprint, cert.not_before, cert.not_after) for cert in certificates)
+    leaves = (installed[leaf.fingerprint] for leaf in due if leaf.fingerprint in installed)
     limit = snapshot.taken + days * DAY
     return sum(bool(Renewal().reason(leaf, snapshot.taken)) and leaf.not_after < limit for leaf in leaves)
 

@@ -17,14 +17,7 @@ from kubernetes.leaderelection.leaderelection import LeaderElection
 from cpkit.errors import CpkitError
 from cpkit.kube import Api, api_of_kubeconfig, api_of_pod
 from cpkit.operations.operator import BACKUPS, CONTROL_PLANES, GROUP, NAMESPACE, SCHEDULES
-from cpkit.operator.api import (
-    LEASE_SECONDS,
-    RENEW_SECONDS,
-    RETRY_SECONDS,
-    InventorySecret,
-    Lease,
-    Objects,
-)
+from cpkit.operator.api import LEASE_SECONDS, RENEW_SECONDS, RETRY_SECONDS, InventorySecret, Lease, Objects
 from cpkit.operator.commands import Commands
 from cpkit.operator.controllers import CLUSTER, Operator
 from cpkit.operator.metrics import Metrics, serve
