@@ -109,7 +109,7 @@ def _load_file(loader: Any, file: Path, problems: list[Problem], secrets: set[st
     try:
         if encrypted:
             open_vaults(loader)
-        content = loader.load_from_file(str(file), trusted_as_template=True)
+        content = loader.load_from_file(str(file), unsafe=True, trusted_as_template=True)  # unsafe: no deep copy
         if encrypted:
             secrets.update(decrypted(content, whole=written.startswith(MARKS)))
         if content is None or isinstance(content, dict):  # to ask whether it is empty would decrypt a vault
@@ -127,7 +127,7 @@ def _load_file(loader: Any, file: Path, problems: list[Problem], secrets: set[st
 
 
 def _resolve(loader: Any, host: Host, secrets: Collection[str]) -> list[Problem]:
-    """Fill in the values of the variables that cpkit reads, and check the passwords that only Ansible reads."""
+    """Evaluate the variables that cpkit reads, and warn about secrets that look like templates by accident."""
     from ansible.errors import AnsibleError
     from ansible.template import Templar
 
@@ -135,16 +135,20 @@ def _resolve(loader: Any, host: Host, secrets: Collection[str]) -> list[Problem]
     for name in map(str, host.written):
         if name not in READ and not (name.startswith("ansible_") and is_secret(name)):
             continue
-        if altered := [*altered_secrets(host.written, name)]:
-            text = f"{name} has a secret that Ansible would treat as a template; {UNSAFE_HINT}"
-            problems += [Problem(origin(value) or host.where(name), text) for value in altered]
-        elif name in READ:
-            try:
-                # Through JSON, to get rid of Ansible's own types.
-                host.values[name] = json.loads(json.dumps(templar.template(host.written[name]), default=str))
-            except (AnsibleError, RecursionError, TypeError, ValueError) as error:
-                if name not in FORCED:
-                    problems.append(Problem(host.where(name), f"{name} {_unreadable(host, name, error, secrets)}"))
+        places = [origin(value) or host.where(name) for value in altered_secrets(host.written, name)]
+        text = f"{name} contains a secret that Ansible treats as a template; {UNSAFE_HINT}"
+        accidents = [Problem(place, text) for place in places]
+        host.warnings.extend(accidents)
+        if name not in READ:
+            continue
+        try:
+            # The round trip through JSON replaces Ansible's own types with plain ones.
+            host.values[name] = json.loads(json.dumps(templar.template(host.written[name]), default=str))
+        except (AnsibleError, RecursionError, TypeError, ValueError) as error:
+            if name not in FORCED:
+                problems += accidents or [
+                    Problem(host.where(name), f"{name} {_unreadable(host, name, error, secrets)}")
+                ]
     return problems
 
 

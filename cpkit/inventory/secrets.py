@@ -21,7 +21,7 @@ _EMBEDDED = re.compile(
     rf"(?i)(https?://)[^/\s]+(?=@)|((?:{_SENSITIVE}|[?&]key)=|proxy-?auth[ =]|sshpass -p ?)(?:'[^']*'|[^\s&]+)"
     r"|(?<=')[^\s'/:@]+:[^\s'/@]+(?=@(?!sha\d+:))"  # 'user:password@host', as an error quotes it
 )
-_REFERENCE = re.compile(r"""(\w+)(?=((?:\.\w+|\[['"][\w-]+['"]\])*))""")  # a name, and the keys after it
+_REFERENCE = re.compile(r"""\w+(?:\.\w+|\[['"][\w-]+['"]\])*""")  # a name, and the keys after it
 _URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
 
 
@@ -76,15 +76,18 @@ def sources(variables: Mapping[str, Any], name: str) -> Iterator[tuple[Any, bool
 
 
 def _references(template: str, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The names and values of the variables in a template; for `a.b` and `a['b']`, only that entry of the mapping."""
-    for name, route in _REFERENCE.findall(template):
-        if name in variables:
-            names, value = [name], variables[name]
-            for key in re.findall(r"[\w-]+", route):
-                if not isinstance(value, dict) or key not in value:
-                    break
-                names, value = [*names, key], value[key]
-            yield next(filter(is_secret, names), name), value
+    """Yield the name and value of each variable in a template; for `a.b` and `a['b']`, only that entry."""
+    for reference in _REFERENCE.findall(template):
+        words = re.findall(r"[\w-]+", reference)
+        while words:
+            names = [words.pop(0)]
+            if names[0] not in variables:
+                continue
+            value = variables[names[0]]
+            while words and isinstance(value, dict) and words[0] in value:
+                names.append(words.pop(0))
+                value = value[names[-1]]
+            yield next(filter(is_secret, names), names[0]), value
 
 
 def altered_secrets(variables: Mapping[str, Any], name: str) -> Iterator[str]:
@@ -109,7 +112,5 @@ def _is_accidental_template(text: str) -> bool:
     except TemplateSyntaxError:
         return True
     kinds = {kind for _, kind, token in tokens if token.strip()}
-    if {"comment_begin", "data"} <= kinds:
-        return True
     escapes = "raw_begin" in kinds or any(kind == "string" and may_be_template(token) for _, kind, token in tokens)
     return not inserts and (header or not (escapes or ("string" in kinds and "data" not in kinds)))

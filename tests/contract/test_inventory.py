@@ -138,7 +138,7 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         ("containerd_images: [App]", 3, "is not a valid image name"),
         ("containerd_registry_cas: {example.org: ca.crt}", 3, "must be the text of a CA's certificate"),
         ("containerd_registry_logins: {example.org: {user: me}}", 3, "must have a username"),
-        ("containerd_http_proxy: proxy:3128", 3, "as http://proxy.example.org:3128"),
+        ("containerd_http_proxy: proxy:3128", 3, "http://proxy.example.org:3128"),
         ("containerd_no_proxy: ['a,b']", 3, "as .example.org or 192.0.2.0/24"),
         ("etcd_extra_args:\n  a: '2'\n  b: true", 5, "etcd_extra_args.b must be text; write it in quotes"),
         ("cluster_feature_gates: {Some: perhaps}", 3, "cluster_feature_gates.Some must be true or false"),

@@ -1,4 +1,4 @@
-"""A secret in an inventory is never printed, and reaches the nodes as it was written or not at all."""
+"""A secret in an inventory is never printed, and Ansible never alters one without a warning."""
 
 import json
 import subprocess
@@ -8,7 +8,8 @@ import pytest
 from ansible.parsing.vault import VaultLib, VaultSecret
 
 from cpkit.cli.app import main
-from cpkit.inventory.load import load_inventory
+from cpkit.inventory import load
+from cpkit.inventory.load import load_inventory, read_quietly
 from cpkit.operations.operator import operator_inventory
 from tests.contract.test_inventory_ansible import write
 from tests.contract.test_untrusted_text import written_by_ansible
@@ -17,9 +18,11 @@ pytestmark = pytest.mark.usefixtures("empty_home")
 
 HOSTS = "all: {children: {control_plane: {hosts: {cp1: {ansible_host: 192.0.2.11}}}}}\n"
 LOGIN = "containerd_registry_logins:\n  example.org:\n    username: nodes\n    password: "
-ACCIDENTS = ["Xy{%hunter2", "Xy{{hunter2", "Xy{#hunter2", "ab{#cd#}hunter2", "a{{hunter2}}", "a{{1}}hunter2"]
-ACCIDENTS += ["a{{'hunter2'}}b"]
-ACCIDENTS += ["a{{b|hunter2}}", "#jinja2:hunter2", "#jinja2:hunter2:1\nb", "#jinja2:trim_blocks:True\nhunter2"]
+INVALID = ["Xy{%hunter2", "Xy{{hunter2", "Xy{#hunter2", "a{{hunter2}}", "a{{b|hunter2}}"]
+INVALID += ["#jinja2:hunter2", "#jinja2:hunter2:1\nb"]
+# Release 0.2.0 loads these, with the value that Ansible makes of them.
+ALTERED = {"ab{#cd#}hunter2": "abhunter2", "a{{1}}hunter2": "a1hunter2", "a{{'hunter2'}}b": "ahunter2b"}
+ALTERED |= {"#jinja2:trim_blocks:True\nhunter2": "hunter2"}
 
 
 @pytest.fixture
@@ -37,6 +40,7 @@ def show(inventory, monkeypatch, capfd):
 
     def run(variables, *words, hosts=HOSTS):
         monkeypatch.setenv("COLUMNS", "300")
+        load._print_once.cache_clear()
         monkeypatch.setattr(sys, "argv", ["cpkit", "inventory", "-i", str(inventory(variables, hosts)), *words])
         with pytest.raises(SystemExit) as ended:
             main()
@@ -58,18 +62,36 @@ def show(inventory, monkeypatch, capfd):
     ],
     ids=["registry", "sudo", "indirect", "mapping", "flag"],
 )
-def test_a_password_that_looks_like_a_template_is_refused_unseen(show, place):
-    for password in ACCIDENTS:
+def test_a_password_that_looks_like_a_template_is_reported_unseen(show, place):
+    for password in [*INVALID, *ALTERED]:
         code, printed = show(place.replace("SECRET", json.dumps(password)))
-        assert (code, "!unsafe" in printed) == (2, True), password
+        assert (code, "!unsafe" in printed) == (2 if password in INVALID else 0, True), password
+
+
+@pytest.mark.parametrize(("written", "password"), ALTERED.items())
+def test_an_altered_password_keeps_its_earlier_meaning(inventory, written, password):
+    loaded = read_quietly(inventory(f"ansible_become_password: {json.dumps(written)}"))
+    assert loaded.cluster.nodes[0].ssh.become_password == password
+    assert [warning.place.line for warning in loaded.warnings] == [3]
 
 
 @pytest.mark.parametrize(
     "line",
     [
         'ansible_sudo_pass: "a{#b#}hunter2"',
+        'ansible_galaxy_token: "a{%hunter2"',
         'artifacts_source: "https://me:a{#b#}hunter2@mirror.example.org"',
         'x_a: me\nx_b: "a{#b#}hunter2"\nartifacts_source: "https://{{ x_a }}:{{ x_b }}@mirror.example.org"',
+    ],
+)
+def test_a_warning_quotes_no_secret(show, line):
+    code, printed = show(line)
+    assert (code, "!unsafe" in printed) == (0, True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
         'containerd_http_proxy: "http://me:a{{hunter2}}@proxy.example.org"',
         'backup_store: "s3://backups?secret=a{%hunter2"',
         "containerd_images: ['me:hunter2@example.org/app:1']",
@@ -127,6 +149,7 @@ def test_the_inventory_command_prints_no_secret(show, line):
         ('"{{ x_password }}"', "a{#b#}{%c"),
         ('"pre-{{ x_password }}"', "pre-a{#b#}{%c"),
         ('"{{ x_password }}{# rotated yearly #}"', "a{#b#}{%c"),
+        ('"pre-{{ x_password }}{# rotated yearly #}"', "pre-a{#b#}{%c"),
         ("\"{{ lookup('env', 'REGISTRY_PASSWORD') }}\"", "a{{b}}"),
         ('"{% if x_password %}one{% else %}two{% endif %}"', "one"),
         ('"{% raw %}a{#b#}{% endraw %}"', "a{#b#}"),
@@ -139,6 +162,7 @@ def test_the_inventory_command_prints_no_secret(show, line):
 def test_templates_and_escapes_give_the_intended_password(inventory, monkeypatch, written, password):
     monkeypatch.setenv("REGISTRY_PASSWORD", "a{{b}}")
     folder = inventory(f'x_password: !unsafe "a{{#b#}}{{%c"\nansible_become_password: {written}\n{LOGIN}{written}')
+    assert not any("!unsafe" in warning.text for warning in read_quietly(folder).warnings)
     cluster = load_inventory(folder)
     assert cluster.nodes[0].ssh.become_password == password
     write(folder, {"group_vars/all.yml": operator_inventory(cluster, {"cp1": ""})["all.yml"]})
@@ -148,9 +172,10 @@ def test_templates_and_escapes_give_the_intended_password(inventory, monkeypatch
 
 @pytest.mark.parametrize("reference", ["x_all.nodes.KEY", "x_all['nodes']['KEY']", "hostvars.cp1.x_all.nodes.KEY"])
 def test_only_the_entry_that_a_template_uses_is_checked(show, reference):
-    variables = f'x_all: {{nodes: {{good: plain, bad: "a{{#b#}}hunter2"}}}}\n{LOGIN}"{{{{ {reference} }}}}"'
-    assert show(variables.replace("KEY", "good"))[0] == 0
-    assert show(variables.replace("KEY", "bad"))[0] == 2
+    variables = 'x_good: "a{%hunter2"\nx_all: {nodes: {x_good: plain, x_bad: "a{#b#}hunter2"}}\n'
+    for key, warns in ("x_good", False), ("x_bad", True):
+        code, printed = show(f'{variables}{LOGIN}"{{{{ {reference.replace("KEY", key)} }}}}"')
+        assert (code, "!unsafe" in printed) == (0, warns)
 
 
 @pytest.mark.parametrize("store", ["sftp://me@nas.example.org:/volume1/@backup", "sftp://[2001:db8::1]/srv/@backup"])
@@ -182,7 +207,7 @@ def test_an_encrypted_password_reaches_roles_unchanged(inventory, encrypt, tmp_p
 
 @pytest.mark.parametrize(
     "line",
-    ['ansible_become_password: "a{#b#}hunter2"', 'ansible_user: "a{{hunter2}}"', "cluster_dns_domain: hunter\\2"],
+    ['ansible_become_password: "a{%hunter2"', 'ansible_user: "a{{hunter2}}"', "cluster_dns_domain: hunter\\2"],
 )
 def test_an_error_quotes_nothing_from_an_encrypted_file(inventory, encrypt, line):
     folder = write(inventory(""), {"group_vars/control_plane.yml": encrypt(line)})
