@@ -61,7 +61,7 @@ Url = Annotated[str, AfterValidator(https_url)]
 class _Part(BaseModel):
     """A part of Kubernetes' JWTAuthenticator. Its expressions are left to the API server."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, alias_generator=to_camel)
+    model_config = ConfigDict(extra="forbid", strict=True, alias_generator=to_camel, defer_build=True)
 
 
 class _Issuer(_Part):
