@@ -36,7 +36,7 @@ cluster__without_kubelet: >-
              and groups['control_plane'] | map('extract', hostvars) | selectattr('host_facts', 'defined')
                  | map(attribute='host_facts.without_kubelet') is any) }}
 cluster__etcd: "{{ lookup('cpkit', 'etcd_version', kubernetes=cluster_kubernetes_version, etcd=cluster_etcd_version) }}"
-cluster__own_runtime: "{{ containerd_provider | default('cpkit') == 'cpkit' }}"
+cluster__own_runtime: "{{ containerd_provider == 'cpkit' }}"
 # A restore must not depend on a runtime or a registry, because the registry may run in the cluster being restored.
 cluster__with_pods: "{{ etcd_restore_lacking is not defined }}"
 cluster__logins: /etc/cpkit/registry-logins.json
@@ -77,6 +77,6 @@ cluster__certificate_node:
   service_address: "{{ cluster__service_address }}"
   dns_domain: "{{ cluster_dns_domain }}"
   extra_sans: "{{ cluster_extra_sans }}"
-  key_type: "{{ pki_key_type | default('ecdsa-p256') }}"
-  leaf_days: "{{ pki_leaf_days | default(365) | int }}"
+  key_type: "{{ pki_key_type }}"
+  leaf_days: "{{ pki_leaf_days | int }}"
   kubelet: "{{ not cluster__without_kubelet }}"

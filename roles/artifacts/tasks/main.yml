@@ -6,5 +6,5 @@
     runtime: "{{ cluster__own_runtime and cluster__with_pods }}"
     metrics: "{{ cluster_metrics_server and cluster__with_pods }}"
     network: "{{ cluster__network.products }}"
-    images: "{{ containerd_images | default([]) if cluster__with_pods else [] }}"
+    images: "{{ containerd_images if cluster__with_pods else [] }}"
     select: "{{ artifacts__select }}"

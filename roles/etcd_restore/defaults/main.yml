@@ -1,6 +1,6 @@
 ---
 etcd_restore_data_dirs: {}
-etcd_restore_data_dir: "{{ etcd_restore_data_dirs[inventory_hostname] | default(etcd_data_dir) | default('/var/lib/etcd') }}"
+etcd_restore_data_dir: "{{ etcd_restore_data_dirs[inventory_hostname] | default(etcd_data_dir) }}"
 etcd_restore_folder: /var/lib/cpkit/restore
 etcd_restore_store: ""
 etcd_restore_backup: ""

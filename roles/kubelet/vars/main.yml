@@ -22,7 +22,7 @@ kubelet__defaults:
   tlsCertFile: "{{ kubelet__pki }}/kubelet.crt"
   tlsPrivateKeyFile: "{{ kubelet__pki }}/kubelet.key"
   tlsMinVersion: VersionTLS12
-kubelet__logins: "{{ containerd_registry_logins | default({}) | length > 0 }}"
+kubelet__logins: "{{ containerd_registry_logins | length > 0 }}"
 # The credentials file is a complete credential provider response, so the provider is `cat`, and a password change needs no
 # restart.
 kubelet__providers:
@@ -33,4 +33,4 @@ kubelet__providers:
       args: ["{{ cluster__logins }}"]
       apiVersion: credentialprovider.kubelet.k8s.io/v1
       defaultCacheDuration: 0s
-      matchImages: "{{ ((containerd_registry_logins | default({})) | list + (containerd_registry_mirrors | default({})) | list) | unique }}"
+      matchImages: "{{ (containerd_registry_logins | list + containerd_registry_mirrors | list) | unique }}"

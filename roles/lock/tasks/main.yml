@@ -14,7 +14,7 @@
     state: "{{ 'taken' if inventory_hostname in groups['control_plane'] else 'read' }}"
     owner: "{{ lock_owner }}"
     cluster: "{{ cluster_name }}"
-    etcd_data_dir: "{{ etcd_data_dir | default('/var/lib/etcd') }}"
+    etcd_data_dir: "{{ etcd_data_dir }}"
     paths: "{{ lock_paths }}"
     during_restore: "{{ lock_during_restore }}"
   register: host_facts # noqa: var-naming[no-role-prefix]

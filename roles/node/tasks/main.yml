@@ -13,7 +13,7 @@
   when:
     - cluster__with_pods
     - inventory_hostname not in groups['load_balancer'] | default([])
-    - containerd_registry_logins | default({}) | length > 0 or cluster__logins in host_facts.registry_files | default([])
+    - containerd_registry_logins | length > 0 or cluster__logins in host_facts.registry_files | default([])
 
 - name: Refuse credentials that the registry rejects
   ansible.builtin.fail:
@@ -32,7 +32,7 @@
   ansible.builtin.user:
     name: etcd
     system: true
-    home: "{{ etcd_data_dir | default('/var/lib/etcd') }}"
+    home: "{{ etcd_data_dir }}"
     create_home: false
     shell: /usr/sbin/nologin
   when: inventory_hostname in groups['control_plane']

@@ -1,2 +1,2 @@
 ---
-retire_etcd_data_dir: "{{ etcd_data_dir | default('/var/lib/etcd') }}"
+retire_etcd_data_dir: "{{ etcd_data_dir }}"
