@@ -1,14 +1,13 @@
-"""Control-plane components: which versions run, and in which order they change."""
+"""Control-plane components: which versions run, and which they should run."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from cpkit.errors import Unreachable
+from cpkit.layout.model import KUBERNETES
 from cpkit.snapshot.model import Component, Snapshot
 from cpkit.versions import Version
 
-KUBERNETES = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-COMPONENTS = ("etcd", *KUBERNETES)
 Verb = Literal["Upgrade", "Finalize", "Roll back"]
 
 
@@ -93,17 +92,6 @@ def allowed_downgrade(snapshot: Snapshot) -> str:
 
 
 @dataclass(frozen=True)
-class Group:
-    """Components that change together, on all nodes before the next group."""
-
-    name: str
-    components: tuple[str, ...]
-    why: str  # the reason for its place in the order
-    playbook: str = ""  # changes one node
-    why_back: str = ""  # the reason for its place in a rollback
-
-
-@dataclass(frozen=True)
 class Round:
     """A group that has work to do, with its nodes in order."""
 
@@ -112,47 +100,3 @@ class Round:
     why: str
     components: tuple[str, ...] = ()
     actions: tuple[str, ...] = ()  # for example "restart etcd"
-
-
-ETCD = Group(
-    "etcd",
-    ("etcd",),
-    "before the API servers that use it; the etcd leader goes last",
-    "steps/etcd.yml",
-    "last, because it was upgraded first; the etcd leader goes last",
-)
-API_SERVER = Group(
-    "kube-apiserver",
-    ("kube-apiserver",),
-    "on all nodes before the controllers, which must not be newer than any API server",
-    "steps/kube_apiserver.yml",
-    "after the controllers, which must not be newer than any API server",
-)
-CONTROLLERS = Group(
-    "the controllers",
-    ("kube-controller-manager", "kube-scheduler"),
-    "after all API servers",
-    "steps/controllers.yml",
-    "before the API servers, because controllers must not be newer than any of them",
-)
-GROUPS = (ETCD, API_SERVER, CONTROLLERS)
-# Replaces the first two groups in an upgrade that changes both.
-ETCD_AND_API_SERVER = Group(
-    "etcd and kube-apiserver",
-    ("etcd", "kube-apiserver"),
-    "in one restart per node, before the controllers; the etcd leader goes last",
-    "steps/etcd_and_kube_apiserver.yml",
-)
-KUBEADM_GROUP = Group(
-    "the control plane",
-    COMPONENTS,
-    "kubeadm upgrades all components of a node together; the etcd leader goes last",
-    "steps/kubeadm_control_plane.yml",
-)
-
-
-def groups_of(snapshot: Snapshot) -> tuple[Group, ...]:
-    """List a cluster's groups in upgrade order."""
-    if snapshot.plan.external_etcd:
-        return (replace(KUBEADM_GROUP, components=KUBERNETES, why="the external etcd is not changed"),)
-    return (KUBEADM_GROUP,) if snapshot.plan.layout == "kubeadm" else GROUPS

@@ -6,11 +6,12 @@ from dataclasses import asdict, dataclass
 
 from cpkit import ansible
 from cpkit.availability import Availability, Monitor
-from cpkit.change.components import COMPONENTS, component_on_node
+from cpkit.change.components import component_on_node
 from cpkit.change.passes import raft_term
 from cpkit.change.plays import Plays
 from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Cluster
+from cpkit.layout.model import COMPONENTS
 from cpkit.runs.history import read_run
 from cpkit.runs.report import PAGE, write_report
 from cpkit.runs.run import RESUME, Listener, explain_interrupt, open_run

@@ -45,7 +45,7 @@ def has_kubelet(snapshot: Snapshot, name: str, wanted: Version) -> bool:
     host, node = snapshot.nodes[name].host, (snapshot.kube_nodes or {}).get(name)
     if host is None:
         return False
-    if snapshot.plan.layout == "kubeadm":
+    if not snapshot.layout.managed:  # the binaries are not in cpkit's versioned directories
         return node is None or node.version == str(wanted)
     components = (host.components[unit] for unit in UNITS if unit in host.components)
     return all(component.running == component.selected == str(wanted) for component in components)

@@ -3,12 +3,13 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from cpkit.change.components import KUBERNETES, component_on_node, emulated_minor
+from cpkit.change.components import component_on_node, emulated_minor
 from cpkit.change.kubelets import UNITS, drainable, runs_pods
 from cpkit.change.workloads import ClosedBudget, Pod, read_closed_budgets, read_pods
 from cpkit.errors import Refused, Unreachable
 from cpkit.health.runtime import kept_runtimes, other_provider
 from cpkit.inventory.cluster import Cluster
+from cpkit.layout.model import KUBERNETES
 from cpkit.snapshot.model import Host, Runtime, Snapshot
 from cpkit.text import join
 from cpkit.versions import Version

@@ -3,13 +3,12 @@
 from collections.abc import Callable, Iterator, Mapping
 
 from cpkit.health.checks import NODE_HINT, NodeContext, Verdict, check, fail, most_common, node_check, ok, unknown, warn
+from cpkit.layout.model import KUBERNETES
 from cpkit.layout.paths import ENCRYPTION, PKI
 from cpkit.layout.remedies import MOVE_DUPLICATE
 from cpkit.pki.authorities import AUTHORITIES
 from cpkit.snapshot.model import Component, Host, IssuerAnswer, Lease, Snapshot
 from cpkit.text import join
-
-COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
 
 @node_check("api.ready", gate=("before", "after"))
@@ -72,7 +71,7 @@ def _endpoint_from_nodes(snapshot: Snapshot, where: str) -> Iterator[Verdict]:
 def versions(context: NodeContext) -> Iterator[Verdict]:
     """Every control-plane component runs the inventory's version, and would keep it after a restart."""
     wanted = context.snapshot.plan.kubernetes
-    components = {name: context.host.components.get(name, Component()) for name in COMPONENTS}
+    components = {name: context.host.components.get(name, Component()) for name in KUBERNETES}
     idle = [name for name, state in components.items() if not state.running]
     odd = {name: state.running for name, state in components.items() if state.running not in {wanted, ""}}
     staged = [name for name, state in components.items() if state.selected not in {state.running, ""}]
@@ -95,7 +94,7 @@ def emulation(snapshot: Snapshot) -> Iterator[Verdict]:
     mismatched, known = [], False
     for name, node in snapshot.control_plane.items():
         for component, state in (node.host.components if node.host else {}).items():
-            if component not in COMPONENTS or not state.running:
+            if component not in KUBERNETES or not state.running:
                 continue
             known = True
             if state.emulates:

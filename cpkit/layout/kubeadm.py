@@ -2,11 +2,17 @@
 
 from dataclasses import replace
 
-from cpkit.layout.model import Layout
+from cpkit.layout.model import COMPONENTS, KUBERNETES, Group, Layout, Upgrade
 from cpkit.layout.paths import PKI
 from cpkit.layout.remedies import ExternalEtcdRemedies, KubeadmRemedies
 
 TASKS = "https://kubernetes.io/docs/tasks/administer-cluster"
+CONTROL_PLANE = Group(
+    "the control plane",
+    COMPONENTS,
+    "kubeadm upgrades all components of a node together; the etcd leader goes last",
+    "steps/kubeadm_control_plane.yml",
+)
 
 KUBEADM = Layout(
     name="kubeadm",
@@ -31,6 +37,13 @@ KUBEADM = Layout(
         "kubelet-client-current.pem",
     ),
     kubelet_leaf="kubelet-client-current.pem",
+    upgrade=Upgrade(
+        groups=(CONTROL_PLANE,),
+        stage_playbook="steps/kubeadm_prepare.yml",
+        kubelet_playbook="steps/kubeadm_kubelets.yml",
+        playbook="kubeadm_upgrade.yml",
+        by_kubeadm=True,
+    ),
     remedies=KubeadmRemedies(),
     pki_directory=PKI,
     addon_checks=frozenset({"dns.answers"}),
@@ -48,4 +61,8 @@ KUBEADM = Layout(
     },
     why_unsupported="this command supports only cpkit-managed clusters",
 )
-KUBEADM_EXTERNAL_ETCD = replace(KUBEADM, remedies=ExternalEtcdRemedies())
+
+WITHOUT_ETCD = replace(CONTROL_PLANE, components=KUBERNETES, why="the external etcd is not changed")
+KUBEADM_EXTERNAL_ETCD = replace(
+    KUBEADM, upgrade=replace(KUBEADM.upgrade, groups=(WITHOUT_ETCD,)), remedies=ExternalEtcdRemedies()
+)

@@ -6,6 +6,9 @@ from typing import Literal
 
 from cpkit.layout.remedies import Remedies
 
+KUBERNETES = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+COMPONENTS = ("etcd", *KUBERNETES)
+
 # The operations that some layout does not support. All others work on every cluster.
 Operation = Literal[
     "bootstrap",
@@ -22,6 +25,30 @@ Operation = Literal[
     "rotate-encryption-key",
     "upgrade",
 ]
+
+
+@dataclass(frozen=True)
+class Group:
+    """Components that change together, on all nodes before the next group."""
+
+    name: str
+    components: tuple[str, ...]
+    why: str  # the reason for its place in the order
+    playbook: str = ""  # changes one node
+    why_back: str = ""  # the reason for its place in a rollback
+
+
+@dataclass(frozen=True)
+class Upgrade:
+    """How a layout is upgraded: the order of its components, and the playbook for each step."""
+
+    groups: tuple[Group, ...]
+    stage_playbook: str  # puts the new binaries on all nodes
+    kubelet_playbook: str
+    playbook: str  # the whole upgrade, for plain ansible-playbook
+    rollback_playbook: str = ""
+    # kubeadm changes the nodes. It chooses the etcd version, pulls the images, and resumes its interrupted changes.
+    by_kubeadm: bool = False
 
 
 @dataclass(frozen=True)
@@ -42,6 +69,7 @@ class Layout:
     kubelet_units: tuple[str, ...]  # the units on every Kubernetes node, without those of the network
     leaves: tuple[str, ...]  # a control-plane node's certificates, in the order in which they are renewed
     kubelet_leaf: str  # the kubelet's client certificate, which is a worker's only one
+    upgrade: Upgrade
     remedies: Remedies
     pki_directory: str  # the certificate directory as it appears in the components' flags
     addon_checks: frozenset[str] = frozenset()  # checks of add-ons that cpkit did not install; no change waits for them

@@ -9,9 +9,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cpkit.change.components import COMPONENTS, Target, format_version
+from cpkit.change.components import Target, format_version
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
+from cpkit.layout.model import COMPONENTS
 from cpkit.operations.upgrade.plan import ComponentChange, UpgradeOptions, UpgradePlan, format_upgrade_plan
 from cpkit.operations.upgrade.target import inventory_versions
 from cpkit.operations.upgrade.upgrade import UpgradeResult

@@ -72,7 +72,7 @@ def without(machine: Machine, component: str) -> Machine:
         ),
         (
             given(CP1, "kube-apiserver", "--client-ca-file=/var/lib/minikube/certs/ca.crt"),
-            "unsupported directory: kube-apiserver has --client-ca-file=/var/lib/minikube/certs/ca.crt",
+            "unsupported certificate directory: kube-apiserver has --client-ca-file=/var/lib/minikube/certs/ca.crt",
         ),
         (replace(CP1, api_error="HTTP 401"), "cannot query the API server with admin.conf: HTTP 401"),
         (replace(CP1, member=Member(error="timed out")), "the etcd member is not responding: timed out"),

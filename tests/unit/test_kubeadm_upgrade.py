@@ -4,10 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from cpkit.change.components import COMPONENTS, Target
+from cpkit.change.components import Target
 from cpkit.change.kubelets import outdated_kubelets
 from cpkit.errors import UsageError
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.model import COMPONENTS
 from cpkit.operations.upgrade import kubeadm
 from cpkit.operations.upgrade.kubeadm import NodeDrift, refuse_edits, refuse_kubeadm_upgrade
 from cpkit.operations.upgrade.plan import plan_upgrade

@@ -106,7 +106,7 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
         ("fail", "restore.kubernetes", "", "from Kubernetes 1.37.2"),
     ),
     ("unknown Kubernetes", {"kubernetes": ""}, {}, ("fail", "restore.kubernetes", "", "does not record its Kubernetes version")),
-    ("older etcd", {"etcd": "3.5.26"}, {}, ("fail", "restore.etcd", "", "etcd 3.5.26, the inventory")),
+    ("older etcd", {"etcd": "3.5.26"}, {}, ("fail", "restore.etcd", "", "etcd 3.5.26, but the inventory")),
     ("newer etcd", {"etcd": "3.7.3"}, {}, ("fail", "restore.etcd", "", "etcd 3.7.3, the inventory")),
     (
         "no encryption key",

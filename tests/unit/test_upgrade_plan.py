@@ -5,11 +5,13 @@ from itertools import product
 
 import pytest
 
-from cpkit.change.components import COMPONENTS, GROUPS, Target, Verb
+from cpkit.change.components import Target, Verb
 from cpkit.change.refusals import require_inventory_versions
 from cpkit.change.rolling import BRING_BACK, pending_nodes
 from cpkit.errors import Refused, UsageError
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.model import COMPONENTS
+from cpkit.layout.native import NATIVE
 from cpkit.operations.upgrade.passes import has_target, upgrade_passes
 from cpkit.operations.upgrade.plan import UpgradePlan, plan_upgrade
 from cpkit.operations.upgrade.refusals import refuse_changed_settings
@@ -144,10 +146,10 @@ def test_etcd_and_api_servers_are_first_then_controllers_each_with_the_leader_la
 
 def test_a_pass_with_nothing_to_do_is_not_in_the_plan() -> None:
     assert [each.components for each in plan_upgrade(cluster_at(), target("1.36.4")).rounds] == [
-        step.components for step in GROUPS[1:]
+        step.components for step in NATIVE.upgrade.groups[1:]
     ]
     assert [each.components for each in plan_upgrade(cluster_at(), target("1.36.3", "3.7.3")).rounds] == [
-        GROUPS[0].components
+        NATIVE.upgrade.groups[0].components
     ]
     assert plan_upgrade(cluster_at(), target("1.36.3")).rounds == ()
 

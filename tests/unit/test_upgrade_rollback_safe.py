@@ -5,11 +5,12 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from cpkit.change.components import CONTROLLERS, Target, allowed_downgrade
+from cpkit.change.components import Target, allowed_downgrade
 from cpkit.change.refusals import refuse_newer_kubelets, require_inventory_versions
 from cpkit.change.rolling import pending_nodes
 from cpkit.errors import Refused, UsageError
 from cpkit.health.checks import judge
+from cpkit.layout.native import CONTROLLERS
 from cpkit.operations.nodes.state import refuse_unfinished_change
 from cpkit.operations.upgrade.passes import group_pass, upgrade_passes
 from cpkit.operations.upgrade.plan import plan_upgrade

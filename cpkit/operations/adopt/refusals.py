@@ -60,7 +60,7 @@ def refuse_machine(name: str, machine: Machine) -> Iterator[Refusal]:
     elif not server.pod:
         yield tool("kube-apiserver runs as a service, not as a static Pod")
     elif elsewhere := list(_keys_elsewhere(machine)):
-        yield tool(f"the certificates are in an unsupported directory: {join(elsewhere)}")
+        yield tool(f"unsupported certificate directory: {join(elsewhere)}")
     else:
         yield from _refuse_silence(name, machine)
 

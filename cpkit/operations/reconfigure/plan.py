@@ -3,11 +3,14 @@
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from cpkit.change.components import GROUPS, Group, Round
+from cpkit.change.components import Round
 from cpkit.change.refusals import (
     Refusal,
 )
 from cpkit.change.rolling import BRING_BACK, Pass, pending_nodes
+from cpkit.layout.model import Group
+from cpkit.layout.native import NATIVE
+from cpkit.layout.paths import KUBELET_UNITS
 from cpkit.operations.reconfigure.changes import Change
 from cpkit.snapshot.model import Snapshot
 
@@ -25,7 +28,9 @@ BALANCERS = Group(
     "one at a time; open connections are kept",
     "steps/load_balancers.yml",
 )
-COMPONENTS = tuple(Group(f"Reconfigure {group.name}", group.components, group.why, group.playbook) for group in GROUPS)
+COMPONENTS = tuple(
+    Group(f"Reconfigure {group.name}", group.components, group.why, group.playbook) for group in NATIVE.upgrade.groups
+)
 REGISTER = Group(
     "Register Nodes",
     ("Node",),
@@ -34,7 +39,7 @@ REGISTER = Group(
 )
 KUBELETS = Group(
     "Reconfigure kubelet",
-    ("containerd", "kubelet", "kube-proxy", "flannel"),
+    KUBELET_UNITS,
     "after the control plane, one node at a time; Pods keep running",
     "steps/kubelets.yml",
 )

@@ -9,7 +9,6 @@ from pathlib import Path
 from cpkit import ansible
 from cpkit.availability import Monitor
 from cpkit.backup.take import trust_own_backups
-from cpkit.change.components import Group
 from cpkit.change.frame import monitored, open_change
 from cpkit.change.kubelets import require_ready
 from cpkit.change.leaves import renewal_pass
@@ -23,6 +22,7 @@ from cpkit.change.rolling import BRING_BACK, Halt, Turn, stop_after_node
 from cpkit.errors import CpkitError, Interrupted
 from cpkit.inventory.cluster import Cluster
 from cpkit.kube import monitor_api
+from cpkit.layout.model import Group
 from cpkit.operations.reconfigure.changes import Change
 from cpkit.operations.reconfigure.compare import Comparison, ReconfigureOptions, compare_nodes, remaining_changes
 from cpkit.operations.reconfigure.describe import format_drift

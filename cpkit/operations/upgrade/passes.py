@@ -3,27 +3,17 @@
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from cpkit.change.components import (
-    API_SERVER,
-    COMPONENTS,
-    CONTROLLERS,
-    ETCD,
-    ETCD_AND_API_SERVER,
-    Group,
-    Target,
-    component_on_node,
-    groups_of,
-    running_versions,
-    version_on_node,
-)
+from cpkit.change.components import Target, component_on_node, running_versions, version_on_node
 from cpkit.change.kubelets import has_kubelet
 from cpkit.change.rolling import BRING_BACK, Pass, is_known, pending_nodes
+from cpkit.layout.model import COMPONENTS, Group
+from cpkit.layout.native import API_SERVER, CONTROLLERS, ETCD, ETCD_AND_API_SERVER
 from cpkit.snapshot.model import Snapshot
 
 
 def has_target(snapshot: Snapshot, node: str, component: str, target: Target) -> bool:
     """Whether a component runs the target version, and would again after a restart. kubeadm chooses etcd's itself."""
-    if component == "etcd" and snapshot.plan.layout == "kubeadm":
+    if component == "etcd" and snapshot.layout.upgrade.by_kubeadm:
         return True
     state = component_on_node(snapshot, node, component)
     wanted = str(target.of(component)), target.emulated_by(component)
@@ -39,14 +29,14 @@ def is_up(snapshot: Snapshot, node: str) -> bool:
 
 def recovery_pass(snapshot: Snapshot, target: Target) -> Pass | None:
     """Return the pass that starts stopped services, if any node needs it. kubeadm resumes its own changes."""
-    nodes = snapshot.control_plane if snapshot.plan.layout == "cpkit" else ()
+    nodes = () if snapshot.layout.upgrade.by_kubeadm else snapshot.control_plane
     down = any(is_known(snapshot, node) and not is_up(snapshot, node) for node in nodes)
     return replace(BRING_BACK, done=is_up, variables=target.variables()) if down else None
 
 
 def upgrade_groups(snapshot: Snapshot, target: Target, only: Collection[str] = ()) -> tuple[Group, ...]:
     """List the groups of control-plane components that this run can change, in order."""
-    groups = groups_of(snapshot)
+    groups = snapshot.layout.upgrade.groups
     if target.back:
         return groups[::-1]
     for node in set(snapshot.control_plane) - set(only) if only else ():
@@ -101,10 +91,10 @@ def upgrade_passes(
 
 def _kubelet_pass(snapshot: Snapshot, target: Target, nodes: Sequence[str], batch: int) -> Pass:
     # A kubelet of another minor version restarts the static Pods on its node.
-    static = snapshot.plan.layout == "kubeadm"
+    static = snapshot.layout.static_pods
     return Pass(
         f"{target.verb} kubelet",
-        "steps/kubeadm_kubelets.yml" if static else "steps/kubelets.yml",
+        snapshot.layout.upgrade.kubelet_playbook,
         lambda latest, node: has_kubelet(latest, node, target.kubernetes),
         {**target.variables(), "kubelets_at_once": batch},
         hosts=tuple(nodes),

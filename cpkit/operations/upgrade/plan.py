@@ -6,16 +6,7 @@ from typing import Literal
 
 from cpkit.backup.keys import EncryptWith
 from cpkit.binaries.fetch import newest_patch
-from cpkit.change.components import (
-    CONTROLLERS,
-    KUBERNETES,
-    Group,
-    Round,
-    Target,
-    allowed_downgrade,
-    component_on_node,
-    groups_of,
-)
+from cpkit.change.components import Round, Target, allowed_downgrade, component_on_node
 from cpkit.change.drain import budget_warnings
 from cpkit.change.kubelets import outdated_kubelets
 from cpkit.change.refusals import (
@@ -32,6 +23,8 @@ from cpkit.health import gate
 from cpkit.health.runtime import kept_runtimes, outdated_runtimes
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.model import KUBERNETES, Group
+from cpkit.layout.native import CONTROLLERS
 from cpkit.operations.upgrade.api_facts import advise, read_api_facts, refuse_by_api
 from cpkit.operations.upgrade.kubeadm import refuse_kubeadm_upgrade
 from cpkit.operations.upgrade.passes import group_pass, has_target, recovery_pass, upgrade_groups
@@ -94,7 +87,7 @@ def plan_upgrade(snapshot: Snapshot, target: Target, only: Collection[str] = ())
         why = "first, to finish or roll back an interrupted change"
         rounds.insert(0, Round(recovery.name, pending_nodes(recovery, snapshot), why, ("stopped services",)))
     rounds = [planned for planned in rounds if planned.nodes]
-    components = [component for group in groups_of(snapshot) for component in group.components]
+    components = [component for group in snapshot.layout.upgrade.groups for component in group.components]
     pairs = [(node, component) for node in snapshot.control_plane for component in components]
     changes = tuple(_component_change(snapshot, node, component, target) for node, component in pairs)
     refusals = [refusal for pair in pairs for refusal in refuse_version(snapshot, *pair, target)]
@@ -110,7 +103,11 @@ def plan_upgrade(snapshot: Snapshot, target: Target, only: Collection[str] = ())
         rounds=tuple(rounds),
         refusals=tuple(refusals),
         begun=any(len(states) > 1 for states in progress),
-        left=tuple(group_pass(group, target).name for group in groups_of(snapshot) if set(group.components) - covered),
+        left=tuple(
+            group_pass(group, target).name
+            for group in snapshot.layout.upgrade.groups
+            if set(group.components) - covered
+        ),
         cancels=enabled if enabled != target.etcd.series else "",
     )
 
@@ -152,14 +149,14 @@ def read_and_plan(
         version_table().meant(options.to)  # reject an invalid version before connecting to any host
     snapshot = collect(cluster)
     steps = upgrade_chain(snapshot, target or _choose_target(cluster.spec, snapshot, options))
-    if options.only and snapshot.plan.layout == "kubeadm":
+    if options.only and snapshot.layout.upgrade.by_kubeadm:
         raise UsageError("--only is not supported for kubeadm clusters")
     if options.only and len(steps) > 1:
         raise UsageError("--only cannot skip minor versions", hint=f"Start with: --to {steps[0].kubernetes}")
     plan, facts = plan_upgrade(snapshot, steps[0], options.only), read_api_facts(cluster)
     refusals, remarks = [*plan.refusals], [*advise(facts, steps[-1].kubernetes)]
     refusals += refuse_silent_workers(snapshot)
-    if snapshot.plan.layout == "kubeadm":
+    if snapshot.layout.upgrade.by_kubeadm:
         pending = snapshot.control_plane if steps[1:] else {name for turn in plan.rounds for name in turn.nodes}
         outdated = outdated_kubelets(snapshot, steps[-1].kubernetes)
         discard = options.discard_changes
@@ -190,7 +187,7 @@ def read_and_plan(
         remarks=tuple(remarks),
         kubelets=kubelets,
         budgets=budgets,
-        programs="kubelet" if snapshot.plan.layout == "kubeadm" else plan.programs,
+        programs="kubelet" if snapshot.layout.upgrade.by_kubeadm else plan.programs,
     )
 
 

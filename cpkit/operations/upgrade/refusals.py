@@ -5,11 +5,12 @@ from collections.abc import Iterator
 from cpkit.binaries.cache import Cache
 from cpkit.binaries.fetch import cached
 from cpkit.change.binaries import refuse_flags, wanted_binaries
-from cpkit.change.components import KUBERNETES, Target, component_on_node, version_on_node
+from cpkit.change.components import Target, component_on_node, version_on_node
 from cpkit.change.refusals import Refusal
 from cpkit.health import gate
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.model import KUBERNETES
 from cpkit.snapshot.model import Component, Snapshot
 from cpkit.versions import Version, version_table
 
@@ -86,7 +87,7 @@ def refuse_binaries(cluster: Cluster, snapshot: Snapshot, target: Target) -> Ite
 
     kubeadm pulls its own images, and checks them itself.
     """
-    binaries = cached(target.kubernetes, target.etcd) if snapshot.plan.layout == "cpkit" else None
+    binaries = None if snapshot.layout.upgrade.by_kubeadm else cached(target.kubernetes, target.etcd)
     if not binaries:
         return
     yield from refuse_flags(cluster, target, binaries)

@@ -1,7 +1,6 @@
 """Choose the target versions of an upgrade, a finalization, or a rollback."""
 
 from cpkit.change.components import (
-    KUBERNETES,
     Target,
     allowed_downgrade,
     component_on_node,
@@ -11,6 +10,7 @@ from cpkit.change.components import (
 )
 from cpkit.errors import Refused, UsageError
 from cpkit.inventory.spec import ClusterSpec
+from cpkit.layout.model import KUBERNETES
 from cpkit.snapshot.model import Snapshot
 from cpkit.versions import AUTO, Version, version_table
 
@@ -28,7 +28,7 @@ def upgrade_target(
         --to 1.37.2 --etcd-version 3.6.16  Kubernetes 1.37.2, etcd 3.6.16
     """
     kubernetes = version_table().meant(to) if to else spec.kubernetes
-    if spec.cluster_layout == "kubeadm":
+    if spec.layout.upgrade.by_kubeadm:
         if etcd or rollback_safe:
             hint = "kubeadm chooses the etcd version, and its upgrades can be undone only by restoring a backup."
             raise UsageError("--etcd-version and --rollback-safe are not supported for kubeadm clusters", hint=hint)

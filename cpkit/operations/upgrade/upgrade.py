@@ -131,8 +131,7 @@ def _change_nodes(
         refusals = plan_upgrade(snapshot, target, options.only).refusals
         raise_refusals([refusal for refusal in refusals if not refusal.transient], "cpkit upgrade plan")
         with plays.step("Stage the binaries on all nodes"):
-            prepare = "steps/kubeadm_prepare.yml" if cluster.spec.cluster_layout == "kubeadm" else "steps/binaries.yml"
-            plays.play(prepare, **target.variables())
+            plays.play(cluster.layout.upgrade.stage_playbook, **target.variables())
         if recovery := recovery_pass(snapshot, target):
             turns += roll([recovery])
             snapshot = collect(cluster)  # a node may have been rolled back
@@ -161,15 +160,14 @@ def _etcd_downgrade(plays: Plays, snapshot: Snapshot, target: Target) -> Iterato
 
 
 def _equivalent_command(cluster: Cluster, target: Target) -> str:
-    own = "downgrade.yml" if target.back else "upgrade.yml"
-    playbook = own if cluster.spec.cluster_layout == "cpkit" else "kubeadm_upgrade.yml"
+    playbook = cluster.layout.upgrade.rollback_playbook if target.back else cluster.layout.upgrade.playbook
     return ansible.equivalent(ansible.play_on(cluster, playbook, **target.variables()))
 
 
 def _write_versions(cluster: Cluster, plan: UpgradePlan, options: UpgradeOptions) -> Path | None:
     """Write the new versions to the inventory once all nodes run them."""
     target = plan.target
-    if cluster.spec.cluster_layout == "kubeadm":  # kubeadm may have upgraded etcd too
+    if cluster.layout.upgrade.by_kubeadm:  # kubeadm may have upgraded etcd too
         target = replace(target, etcd=max(running_versions(collect(cluster), "etcd"), default=target.etcd))
     wanted = inventory_versions(cluster.spec, target)
     return write_versions(cluster.inventory, wanted) if wanted and not options.only and not plan.left else None
