@@ -8,7 +8,8 @@ from pathlib import Path
 
 from cpkit.backup.archive import DamagedBackup
 from cpkit.errors import Refused
-from cpkit.pki.authorities import ENCRYPTION, PKI, SERVICE_ACCOUNT_PUBLIC, SHARED_FILES, require_matching_keys
+from cpkit.layout.paths import ENCRYPTION, PKI
+from cpkit.pki.authorities import SERVICE_ACCOUNT_PUBLIC, SHARED_FILES, require_matching_keys
 from cpkit.snapshot.model import Snapshot
 
 UNITS = tuple(

@@ -3,9 +3,9 @@
 from pathlib import PurePosixPath
 
 from cpkit.errors import CpkitError
-from cpkit.layout.paths import ETCD_SETTINGS
-from cpkit.pki.authorities import ENCRYPTION, ETCD_CA
-from cpkit.snapshot.etcd import API_SERVER, PKI, moved_files
+from cpkit.layout.paths import ENCRYPTION, ETCD_SETTINGS, PKI
+from cpkit.pki.authorities import ETCD_CA
+from cpkit.snapshot.etcd import API_SERVER, moved_files
 from cpkit.snapshot.manifests import parse_container
 from cpkit.ssh import Connection, read_files
 

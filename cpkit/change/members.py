@@ -9,8 +9,9 @@ from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdUnavailable
 from cpkit.health.quorum import leader
 from cpkit.inventory.cluster import Cluster, Node
+from cpkit.layout.paths import PKI
 from cpkit.snapshot.collect import collect
-from cpkit.snapshot.etcd import PKI, open_member
+from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect
 

@@ -18,8 +18,8 @@ from cpkit.health.checks import (
     unknown,
     warn,
 )
-from cpkit.layout.paths import KUBELET_PKI
-from cpkit.pki.authorities import AUTHORITIES, PKI, ca_file_of
+from cpkit.layout.paths import KUBELET_PKI, PKI
+from cpkit.pki.authorities import AUTHORITIES, ca_file_of
 from cpkit.pki.ca_rotation import CA_NAMES, WORDS, Stage, option_names
 from cpkit.pki.leaves import HEALTHCHECK_CLIENT, leaf_path
 from cpkit.snapshot.handshakes import Handshake

@@ -29,7 +29,8 @@ from cpkit.binaries.cache import Binary
 from cpkit.binaries.fetch import cached
 from cpkit.errors import Refused, UsageError
 from cpkit.etcd.client import EtcdError, MemberClient, range_end
-from cpkit.pki.authorities import ENCRYPTION, require_matching_keys
+from cpkit.layout.paths import ENCRYPTION
+from cpkit.pki.authorities import require_matching_keys
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key, public_to_pem
 from cpkit.pki.encryption_config import without_kms
 from cpkit.pki.leaves import kubeconfig

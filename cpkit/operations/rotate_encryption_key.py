@@ -21,7 +21,7 @@ from cpkit.errors import CpkitError, Interrupted, Refused, Unreachable
 from cpkit.etcd.client import Row, range_end, resource_prefix
 from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.kube import CONNECTIONS, METADATA_LIST, Api, ApiError, admin_api, monitor_api
-from cpkit.pki.authorities import ENCRYPTION
+from cpkit.layout.paths import ENCRYPTION
 from cpkit.pki.encryption_config import (
     PROVIDER,
     Configuration,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import cache
 
 from cpkit.errors import Refused
+from cpkit.layout.paths import ENCRYPTION, PKI
 from cpkit.pki.certificates import (
     Authority,
     PrivateKey,
@@ -19,8 +20,6 @@ from cpkit.pki.certificates import (
 )
 from cpkit.pki.encryption_config import encryption_configuration, new_secret
 
-PKI = "/etc/kubernetes/pki"
-ENCRYPTION = "/etc/kubernetes/encryption.yaml"
 CLUSTER_CA = (f"{PKI}/ca.crt", f"{PKI}/ca.key")
 ETCD_CA = (f"{PKI}/etcd/ca.crt", f"{PKI}/etcd/ca.key")
 FRONT_PROXY_CA = (f"{PKI}/front-proxy-ca.crt", f"{PKI}/front-proxy-ca.key")

@@ -6,11 +6,11 @@ from typing import Literal
 
 from cryptography.hazmat.primitives import hashes, serialization
 
+from cpkit.layout.paths import PKI
 from cpkit.pki.authorities import (
     CLUSTER_CA,
     ETCD_CA,
     FRONT_PROXY_CA,
-    PKI,
     SERVICE_ACCOUNT_KEY,
     SERVICE_ACCOUNT_PUBLIC,
     Authorities,

@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives import hashes
 
 from cpkit.layout.native import NATIVE
 from cpkit.layout.network import host_port
+from cpkit.layout.paths import PKI
 from cpkit.pki.authorities import (
     BACKUP_KEY,
     CLUSTER_CA,
-    PKI,
     SERVICE_ACCOUNT_PUBLIC,
     SHARED_FILES,
     SIGNING,

@@ -12,9 +12,10 @@ from cpkit.inventory.validators import is_member_url
 from cpkit.layout.kubeadm import KUBEADM
 from cpkit.layout.kubespray import KUBESPRAY
 from cpkit.layout.model import Layout
+from cpkit.layout.paths import PKI
 from cpkit.snapshot.agent.adoption import read_installation
 from cpkit.snapshot.drift import Difference, KubeadmConfig, Rewrite, compare, render_files
-from cpkit.snapshot.etcd import PKI, open_member
+from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import connect, fan_out, first_answer

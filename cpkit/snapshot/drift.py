@@ -5,15 +5,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
+from cpkit.layout.model import COMPONENTS
 from cpkit.layout.network import host_port
+from cpkit.layout.paths import KUBELET_CONFIG, MANIFESTS, PKI
 from cpkit.snapshot.agent.kubeadm_render import render_upgrade
 from cpkit.snapshot.edits import Edit, find_edits, kubelet_settings, pod_settings
-from cpkit.snapshot.etcd import PKI
-from cpkit.snapshot.manifests import COMPONENTS, MANIFESTS, etcd_storage, parse_container, parse_document
+from cpkit.snapshot.manifests import etcd_storage, parse_container, parse_document
 from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import Connection
 
-KUBELET_CONFIG, INSTANCE_CONFIG = "/var/lib/kubelet/config.yaml", "/var/lib/kubelet/instance-config.yaml"
+INSTANCE_CONFIG = "/var/lib/kubelet/instance-config.yaml"
 ADVERTISED = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint"
 ANY_ADDRESS = "192.0.2.1:6443"  # kubeadm requires one even to render a worker's files; it is never contacted
 TIMEOUT = 60.0  # seconds

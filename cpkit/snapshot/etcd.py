@@ -11,7 +11,7 @@ from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.cluster import ExternalMember, Node
 from cpkit.inventory.validators import parse_endpoint
-from cpkit.layout.paths import ETCD_SETTINGS
+from cpkit.layout.paths import ETCD_SETTINGS, PKI
 from cpkit.snapshot.agent.pki import etcd_files
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
@@ -107,7 +107,6 @@ def _servers(client: "client.MemberClient") -> tuple[str, ...]:
     return tuple(key.removeprefix(SERVERS).decode("utf-8", "replace") for key in found)
 
 
-PKI = "/etc/kubernetes/pki"
 FILES = tuple(
     f"{PKI}/{name}" for name in ("etcd/ca.crt", "etcd/healthcheck-client.crt", "etcd/healthcheck-client.key", "ca.crt")
 )

@@ -15,11 +15,10 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from cpkit.errors import CpkitError
+from cpkit.layout.model import COMPONENTS
+from cpkit.layout.paths import HELD_MANIFESTS, MANIFESTS
 from cpkit.ssh import LARGEST_FILES, Connection
 
-MANIFESTS = "/etc/kubernetes/manifests"
-HELD = "/etc/kubernetes/held-by-cpkit"  # where a restore keeps manifests while their Pods must not run
-COMPONENTS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 LARGEST_MANIFEST = 1 << 20  # bytes that are read of each file
 # Like the kubelet, the glob skips dot files and follows symlinks.
 _READ_DIRECTORIES = f"""\
@@ -127,7 +126,9 @@ class Manifests:
 
     def text(self, component: str) -> str:
         """A component's manifest; "" if there is none."""
-        return self.files.get(f"{MANIFESTS}/{component}.yaml") or self.files.get(f"{HELD}/{component}.yaml", "")
+        return self.files.get(f"{MANIFESTS}/{component}.yaml") or self.files.get(
+            f"{HELD_MANIFESTS}/{component}.yaml", ""
+        )
 
     @cached_property
     def etcd(self) -> EtcdStorage:
@@ -174,7 +175,7 @@ def _identity(pod: Mapping[str, Any]) -> tuple[object, object] | None:
 
 def read_manifests(connection: Connection, *, timeout: float) -> Manifests:
     """Read every file that the kubelet takes for a manifest, whatever its extension."""
-    argv = ["sh", "-c", _READ_DIRECTORIES, "sh", MANIFESTS, HELD]
+    argv = ["sh", "-c", _READ_DIRECTORIES, "sh", MANIFESTS, HELD_MANIFESTS]
     done = connection.run(argv, sudo=True, timeout=timeout, limit=LARGEST_FILES)
     words = done.stdout.decode(errors="replace").split("\0")
     try:

@@ -5,7 +5,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from cpkit.inventory.cluster import Cluster, Node
-from cpkit.pki.authorities import CA_KEYS, ENCRYPTION
+from cpkit.layout.paths import ENCRYPTION
+from cpkit.pki.authorities import CA_KEYS
 from cpkit.snapshot.agent.restore import read_restore
 from cpkit.snapshot.manifests import EtcdStorage, Manifests, read_manifests
 from cpkit.snapshot.model import Disk

@@ -52,7 +52,7 @@ class KubeadmNode:
         (self.root / "pki/ca.key").touch()
         for module in (drift, manifests):
             monkeypatch.setattr(module, "MANIFESTS", str(self.root / "files"))
-        monkeypatch.setattr(manifests, "HELD", str(self.root / "held"))
+        monkeypatch.setattr(manifests, "HELD_MANIFESTS", str(self.root / "held"))
         monkeypatch.setattr(drift, "KUBELET_CONFIG", str(self.file("config.yaml")))
         monkeypatch.setattr(drift, "INSTANCE_CONFIG", str(self.file("instance-config.yaml")))
 

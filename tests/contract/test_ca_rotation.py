@@ -13,8 +13,9 @@ import pytest
 
 from cpkit.inventory.cluster import Endpoint
 from cpkit.kube import Api, tls_context
+from cpkit.layout.paths import PKI
 from cpkit.operations.rotate_ca import EXTENSIONS, split_certificates, withdraw_cas
-from cpkit.pki.authorities import PKI, Authorities, new_authorities
+from cpkit.pki.authorities import Authorities, new_authorities
 from cpkit.pki.ca_rotation import STAGES, CaSuccession, Generation, begin_ca_rotation
 from cpkit.pki.leaves import ADMIN, NodeIdentity, embedded_credentials, node_files, rotation_files
 from tests.contract.control_plane import binaries

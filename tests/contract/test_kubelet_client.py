@@ -11,8 +11,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from cpkit.kube import KUBECTL
+from cpkit.layout.paths import PKI
 from cpkit.paths import ansible_root
-from cpkit.pki.authorities import PKI, new_authorities
+from cpkit.pki.authorities import new_authorities
 from cpkit.pki.certificates import certificate_from_pem, profile_of
 from cpkit.pki.leaves import ADMINS, KUBELET_CLIENT, NodeIdentity, node_files, uses_kubelets_as_administrator
 from tests.contract.control_plane import Cluster, cluster

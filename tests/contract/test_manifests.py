@@ -77,7 +77,7 @@ def test_certificates_are_resolved_through_volumes():
 def test_duplicates_are_the_files_that_the_kubelet_would_run(server, tmp_path, monkeypatch):
     directory, held, etcd = tmp_path / "manifests", tmp_path / "held", pod(DATA, mounts=[MOVED])
     monkeypatch.setattr(manifests, "MANIFESTS", str(directory))
-    monkeypatch.setattr(manifests, "HELD", str(held))
+    monkeypatch.setattr(manifests, "HELD_MANIFESTS", str(held))
     duplicates = {
         "etcd.yaml.backup": etcd,
         "old copy\n~": "# saved\n---\nkind: Pod\nmetadata:\n  namespace: 'kube-system'\n  name: \"etcd\"\n---\n[",

@@ -15,8 +15,9 @@ from cpkit.change.leaves import renewal_pass
 from cpkit.errors import Exit
 from cpkit.inventory.load import load_inventory
 from cpkit.kube import tls_context
+from cpkit.layout.paths import ENCRYPTION
 from cpkit.operations.rotate_encryption_key import STAGE_TITLES
-from cpkit.pki.authorities import ENCRYPTION, new_authorities
+from cpkit.pki.authorities import new_authorities
 from cpkit.pki.certificates import key_to_pem, new_key
 from cpkit.pki.encryption_config import Key, parse_encryption, with_keys
 from cpkit.pki.leaves import LEAF_NAMES, leaves_of

@@ -8,7 +8,8 @@ import pytest
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from cpkit.pki.authorities import ENCRYPTION, PKI, SERVICE_ACCOUNT_PUBLIC, SIGNING, Authorities, new_authorities
+from cpkit.layout.paths import ENCRYPTION, PKI
+from cpkit.pki.authorities import SERVICE_ACCOUNT_PUBLIC, SIGNING, Authorities, new_authorities
 from cpkit.pki.ca_rotation import (
     CA_NAMES,
     FILES,

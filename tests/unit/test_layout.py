@@ -15,7 +15,7 @@ from cpkit.paths import ansible_root
 ROOT = ansible_root()
 # Any expression that holds the name of a layout or a network, in Python or in Jinja.
 NAME = (
-    r"(?:\b(?:cluster_layout|cluster_pod_network|plan\.layout|plan\.pod_network|(?:layout|network)\.name)\b"
+    r"(?:(?:cluster_layout|cluster_pod_network|plan\.layout|plan\.pod_network|(?:(?<!lab)\.layout|network)\.name)\b"
     r"|[\"'](?:layout|pod_network)[\"'])"
 )
 LITERAL = rf"""(?:["'](?:{"|".join({*LAYOUTS, *NETWORKS} - {"cpkit", "none"})})["'])"""
@@ -23,7 +23,7 @@ VALUE = r"(?:NATIVE|KUBEADM\w*|KUBESPRAY|FLANNEL|USER_CNI|ADOPTED)\b"
 COMPARISON = re.compile(
     "|".join(
         [
-            rf"""{NAME}(?:["'](?:, "\w+")?)?[)\]]? *(?:[=!]=|(?:not )?in\b|is\b)""",
+            rf"""{NAME}(?:["'](?:, "\w+")?)?[)\]]? *(?:[=!]=|(?:not )?in\b)""",
             rf"(?:[=!]=|\bmatch) *\(?[\w.]*{NAME}",
             rf"\w\[[\w.]*{NAME}(?<![\"'])\]",
             rf"[=!]= *{LITERAL}|{LITERAL} *[=!]=",

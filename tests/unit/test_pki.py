@@ -13,10 +13,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ruamel.yaml import YAML
 
 from cpkit.errors import Refused
+from cpkit.layout.paths import ENCRYPTION, PKI
 from cpkit.pki.authorities import (
     BACKUP_KEY,
-    ENCRYPTION,
-    PKI,
     SERVICE_ACCOUNT_KEY,
     SHARED_FILES,
     SIGNING,

@@ -18,6 +18,7 @@ from cpkit.backup.verify import VerifiedBackup
 from cpkit.errors import CpkitError, Refused, Unreachable, UsageError
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.load import load_inventory
+from cpkit.layout.paths import ENCRYPTION
 from cpkit.operations.restore.checks import (
     RestoreOptions,
     check_kubeadm_servers,
@@ -30,7 +31,6 @@ from cpkit.operations.restore.checks import (
     wrong_revisions,
 )
 from cpkit.operations.restore.restore import CheckedRestore, format_plan, wrong_counts
-from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.agent import services
 from cpkit.snapshot.in_progress import restore_in_progress
 from cpkit.snapshot.manifests import EtcdStorage
@@ -105,9 +105,14 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
         {},
         ("fail", "restore.kubernetes", "", "from Kubernetes 1.37.2"),
     ),
-    ("unknown Kubernetes", {"kubernetes": ""}, {}, ("fail", "restore.kubernetes", "", "does not record its Kubernetes version")),
+    (
+        "unknown Kubernetes",
+        {"kubernetes": ""},
+        {},
+        ("fail", "restore.kubernetes", "", "does not record its Kubernetes version"),
+    ),
     ("older etcd", {"etcd": "3.5.26"}, {}, ("fail", "restore.etcd", "", "etcd 3.5.26, but the inventory")),
-    ("newer etcd", {"etcd": "3.7.3"}, {}, ("fail", "restore.etcd", "", "etcd 3.7.3, the inventory")),
+    ("newer etcd", {"etcd": "3.7.3"}, {}, ("fail", "restore.etcd", "", "etcd 3.7.3, but the inventory")),
     (
         "no encryption key",
         {"files": without("encryption.yaml")},

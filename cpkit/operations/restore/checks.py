@@ -16,8 +16,8 @@ from cpkit.errors import CpkitError, Refused, Unreachable, UsageError, require_k
 from cpkit.health.checks import Finding
 from cpkit.inventory.cluster import Cluster
 from cpkit.inventory.spec import SHARED_API_FLAGS
+from cpkit.layout.paths import ENCRYPTION
 from cpkit.layout.remedies import MOVE_DUPLICATE
-from cpkit.pki.authorities import ENCRYPTION
 from cpkit.snapshot.in_progress import Facts, RestoreInProgress
 from cpkit.snapshot.model import Snapshot
 from cpkit.snapshot.restore import ABORTING, RestoreFacts

@@ -7,10 +7,10 @@ from typing import Any
 from cpkit.change.refusals import Refusal
 from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Cluster, Node
+from cpkit.layout.paths import KUBELET_CONFIG
 from cpkit.layout.remedies import MOVE_DUPLICATE
 from cpkit.snapshot.adoption import read_kubeadm_config, undone_in
 from cpkit.snapshot.drift import (
-    KUBELET_CONFIG,
     TIMEOUT,
     Difference,
     KubeadmConfig,
