@@ -42,9 +42,9 @@ PAGE = 500
 JSON = "application/json, */*"
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"  # without spec and status
 LONGEST_REASON = 1000  # characters
-CONNECTIONS = 8  # to one server that are kept open
-# The machine may have a proxy for everything else.
-KUBECTL_PATH = "PATH=/opt/cpkit/kubectl/current:/usr/local/bin:/usr/bin:/bin:/opt/bin"  # kubeadm brings its own
+CONNECTIONS = 8  # kept open to one server
+KUBECTL_PATH = "PATH=/opt/cpkit/kubectl/current:/usr/local/bin:/usr/bin:/bin:/opt/bin"  # kubeadm installs its own
+# NO_PROXY, because the node may be configured with an HTTP proxy.
 KUBECTL = ("env", "NO_PROXY=*", KUBECTL_PATH, "kubectl", f"--kubeconfig={ADMIN_CONF}")
 
 
@@ -194,20 +194,20 @@ def admin_api(cluster: Cluster) -> Api:
 
 
 def api_of_pod() -> Api:
-    """The API as a Pod reaches it, with the rights of its service account."""
+    """Connect from inside a Pod, as its service account."""
     server = Endpoint(os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"]))
     context = ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt")
     return Api(server, context, SERVICE_ACCOUNT / "token")
 
 
 def api_of_kubeconfig(kubeconfig: str) -> Api:
-    """The API of a kubeconfig that embeds its credentials."""
+    """Connect to the server of a kubeconfig with embedded credentials."""
     server = YAML(typ="safe").load(kubeconfig)["clusters"][0]["cluster"]["server"]
     return Api(Endpoint(*parse_endpoint(server.removeprefix("https://"))), tls_context(kubeconfig))
 
 
 def tls_context(kubeconfig: str) -> ssl.SSLContext:
-    """Trust and credentials of a kubeconfig that embeds them. The key is never on disk."""
+    """Build a TLS context from the CA and credentials embedded in a kubeconfig, without writing the key to disk."""
     body = YAML(typ="safe").load(kubeconfig)
     cluster, user = body["clusters"][0]["cluster"], body["users"][0]["user"]
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
@@ -218,35 +218,35 @@ def tls_context(kubeconfig: str) -> ssl.SSLContext:
 
 
 def read_from_any(cluster: Cluster, path: str) -> str:
-    """A file that every control-plane node has, from the first that answers."""
+    """Read a file from the first reachable control-plane node."""
     return read_all_from_any(cluster, [path])[path]
 
 
 def read_all_from_any(cluster: Cluster, paths: Sequence[str]) -> dict[str, str]:
-    """Files that every control-plane node has, all from the first that answers."""
+    """Read several files from the first reachable control-plane node."""
 
     def read(node: Node) -> dict[str, str]:
         with connect(node) as connection:
-            found = read_files(connection, paths, timeout=TIMEOUT)
-            return {path: data.decode(errors="replace") for path, data in found.items()}
+            contents = read_files(connection, paths, timeout=TIMEOUT)
+            return {path: data.decode(errors="replace") for path, data in contents.items()}
 
     return first_answer(cluster.control_plane, read)
 
 
 def monitor_api(cluster: Cluster, *, nodes: bool = False) -> Monitor:
-    """Start to probe the API through its endpoint; with `nodes`, also each API server, and follow a watch."""
+    """Start probing the API through its endpoint. With `nodes`, also probe each API server and follow a watch."""
     if not nodes:
         return Monitor(cluster.endpoint, read_from_any(cluster, CA_FILE), {}, None).start()
-    held = read_all_from_any(cluster, (CA_FILE, ADMIN_CONF))
+    files = read_all_from_any(cluster, (CA_FILE, ADMIN_CONF))
     servers = {node.name: Endpoint(node.address, cluster.api_port) for node in cluster.control_plane}
-    return Monitor(cluster.endpoint, held[CA_FILE], servers, tls_context(held[ADMIN_CONF])).start()
+    return Monitor(cluster.endpoint, files[CA_FILE], servers, tls_context(files[ADMIN_CONF])).start()
 
 
 KUBECONFIG_LISTS = ("clusters", "users", "contexts")
-OWN_SERVER = re.compile(r"server: https://(127\.0\.0\.1|localhost):\d+")  # as kubespray has it on the nodes
-PEOPLE = "oidc"  # ends the name of their user and context
-SCOPE_OF_CLAIM = {"email": "email", "preferred_username": "profile", "name": "profile"}  # as OIDC has them
-OTHER_FILE = "Name another file with --kubeconfig."
+OWN_SERVER = re.compile(r"server: https://(127\.0\.0\.1|localhost):\d+")  # in Kubespray's admin.conf
+PEOPLE = "oidc"  # the suffix of the user and context names for OIDC logins
+SCOPE_OF_CLAIM = {"email": "email", "preferred_username": "profile", "name": "profile"}  # from the OIDC standard
+OTHER_FILE = "Choose a different file with --kubeconfig."
 
 
 def default_kubeconfig_path(context: str) -> Path:
@@ -254,13 +254,13 @@ def default_kubeconfig_path(context: str) -> Path:
 
 
 def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool, user: str = "admin") -> None:
-    """Refuse a path that cannot be written, or where a kubeconfig would replace entries of other clusters."""
+    """Reject a path that is not writable, or where writing would overwrite other clusters' entries."""
     path = path.resolve()
     if path.is_dir():
         raise UsageError(f"the kubeconfig {path} is a directory", hint=OTHER_FILE)
-    folder = next(parent for parent in path.parents if parent.exists())
-    if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
-        raise UsageError(f"the kubeconfig {path} cannot be written: {folder} is not writable", hint=OTHER_FILE)
+    directory = next(parent for parent in path.parents if parent.exists())
+    if not directory.is_dir() or not os.access(directory, os.W_OK | os.X_OK):
+        raise UsageError(f"the kubeconfig {path} cannot be written: {directory} is not writable", hint=OTHER_FILE)
     if not path.exists():
         return
     try:
@@ -270,20 +270,20 @@ def check_kubeconfig_path(path: Path, cluster: str, *, merge: bool, user: str = 
     names = {str(entry["name"]) for key in KUBECONFIG_LISTS for entry in body.get(key) or []}
     others = sorted(names - {cluster, f"{cluster}-{user}"})
     if not merge and others:
-        text = f"{path} already exists, with other clusters or users: {', '.join(others)}"
-        raise UsageError(text, hint="Pass --merge to keep them, or name another file.")
+        text = f"{path} already exists and contains other clusters or users: {', '.join(others)}"
+        raise UsageError(text, hint="Pass --merge to keep them, or choose a different file.")
     if not merge and body and not names and body.get("kind") != "Config":
         raise UsageError(f"{path} already exists and is not a kubeconfig", hint=OTHER_FILE)
 
 
 def write_kubeconfig(cluster: Cluster, path: Path, *, merge: bool) -> None:
-    """Write the administrator's kubeconfig on this machine."""
+    """Write the admin kubeconfig to a local file."""
     admin = OWN_SERVER.sub(f"server: https://{cluster.endpoint}", read_from_any(cluster, ADMIN_CONF))
     save_kubeconfig(path, admin, cluster.name, merge=merge)
 
 
 def write_login(cluster: Cluster, issuer: Issuer, scopes: Sequence[str], path: Path, *, merge: bool) -> None:
-    """Write a kubeconfig without a secret, with which kubelogin gets people their tokens."""
+    """Write a kubeconfig that contains no secrets and gets OIDC tokens through kubelogin."""
     flags = [f"--oidc-issuer-url={issuer.url}", f"--oidc-client-id={issuer.audiences[0]}"]
     needed = [SCOPE_OF_CLAIM[issuer.name_claim]] if issuer.name_claim in SCOPE_OF_CLAIM else []
     flags += [f"--oidc-extra-scope={scope}" for scope in dict.fromkeys((*needed, *scopes))]
@@ -312,12 +312,12 @@ def _base64(text: str) -> str:
 
 
 def save_kubeconfig(path: Path, text: str, cluster: str, *, merge: bool, user: str = "admin") -> None:
-    """Write a kubeconfig under the cluster's own names, with mode 0600 from its first byte.
+    """Write a kubeconfig whose entries are named after the cluster. The file is created with mode 0600.
 
-    With `merge`, entries of other clusters stay. A symbolic link stays one.
+    With `merge`, other clusters' entries are kept. If the path is a symbolic link, its target is written.
     """
     path = path.resolve()
-    # To kubectl, which reads YAML 1.1, no, on and yes are booleans without quotes.
+    # kubectl parses YAML 1.1, in which unquoted names such as no, on, and yes are booleans.
     name, login = DoubleQuotedScalarString(cluster), DoubleQuotedScalarString(f"{cluster}-{user}")
     context = name if user == "admin" else DoubleQuotedScalarString(login)
     body = _parse(text, Path("admin.conf"))
@@ -341,7 +341,7 @@ def save_kubeconfig(path: Path, text: str, cluster: str, *, merge: bool, user: s
 
 
 def with_authority(kubeconfig: str, authority: str) -> str:
-    """The same kubeconfig with another CA, as base64 of PEM."""
+    """Return a kubeconfig with its CA replaced by `authority`, which is base64-encoded PEM."""
     body = _parse(kubeconfig, Path("cluster-info"))
     for entry in body["clusters"]:
         entry["cluster"]["certificate-authority-data"] = authority
@@ -351,7 +351,7 @@ def with_authority(kubeconfig: str, authority: str) -> str:
 
 
 def _yaml() -> YAML:
-    """Reads and writes YAML with the quotes, comments and lines that it has."""
+    """Create a YAML parser that preserves quotes, comments, and long lines."""
     yaml = YAML()
     yaml.preserve_quotes, yaml.width = True, 1 << 20
     return yaml
@@ -361,7 +361,9 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
     try:
         body = _yaml().load(text) or {}
     except YAMLError as error:
-        raise UsageError(f"{path} is not a kubeconfig: it is not YAML", hint=str(error).splitlines()[0]) from error
+        raise UsageError(
+            f"{path} is not a kubeconfig: it is not valid YAML", hint=str(error).splitlines()[0]
+        ) from error
     entries = [entry for key in KUBECONFIG_LISTS for entry in body.get(key) or []] if isinstance(body, dict) else [None]
     if not all(isinstance(entry, dict) and "name" in entry for entry in entries):
         raise UsageError(f"{path} is not a kubeconfig", hint=OTHER_FILE)

@@ -155,7 +155,7 @@ def test_a_link_to_a_kubeconfig_stays_a_link(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (OTHERS, "with other clusters or users: me, work"),
+        (OTHERS, "contains other clusters or users: me, work"),
         ("- just\n- a list\n", "is not a kubeconfig"),
         ("somebody: else\n", "is not a kubeconfig"),
         (b"\x80\x81", "cannot be read"),
@@ -187,7 +187,7 @@ def test_a_new_an_own_and_a_merged_kubeconfig_may_be_written(tmp_path: Path) -> 
     (tmp_path / "others").write_text(OTHERS)
     kube.check_kubeconfig_path(tmp_path / "others", "prod", merge=True)
     kube.save_kubeconfig(tmp_path / "others", ADMIN, "prod", merge=True)
-    with pytest.raises(UsageError, match="with other clusters"):
+    with pytest.raises(UsageError, match="contains other clusters"):
         kube.check_kubeconfig_path(tmp_path / "others", "prod", merge=False)
 
 
@@ -195,7 +195,7 @@ def test_the_kubeconfig_that_the_control_plane_has_is_written(tmp_path: Path, mo
     monkeypatch.setattr(kube, "read_from_any", lambda _cluster, path: {kube.ADMIN_CONF: ADMIN}[path])
     example, path = str(ansible_root() / "inventories" / "example"), tmp_path / "config"
     path.write_text(OTHERS)
-    with pytest.raises(UsageError, match="with other clusters"):
+    with pytest.raises(UsageError, match="contains other clusters"):
         invoke(kubeconfig_app, "-i", example, "--kubeconfig", str(path))
     assert path.read_text() == OTHERS
     done = invoke(kubeconfig_app, "-i", example, "--kubeconfig", str(path), "--merge")

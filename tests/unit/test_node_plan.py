@@ -105,18 +105,18 @@ def test_a_replacement_has_only_the_stages_that_are_left(snapshot: Snapshot, sta
 def test_a_machine_that_is_off_can_be_replaced_by_another() -> None:
     found = plan_replacement(snapshot_with(powered_off("cp2")), "cp2", NodeOptions(("cp2",), OTHER), moves=True)
     assert stage_names(found) == REPLACEMENT
-    with pytest.raises(Unreachable, match="no machine answers in its place"):
+    with pytest.raises(Unreachable, match="replacement host is unreachable"):
         plan_replacement(snapshot_with(powered_off("cp2")), "cp2", CP2, moves=False)
 
 
 def test_a_running_member_is_not_replaced() -> None:
     assert plan_replacement(snapshot_with(), "cp2", CP2, moves=False).nothing
-    with pytest.raises(Refused, match="would come back beside the new one"):
+    with pytest.raises(Refused, match="would conflict with its replacement"):
         plan_replacement(snapshot_with(), "cp2", CP2, moves=True)
-    with pytest.raises(Refused, match=r"answers .*"):
+    with pytest.raises(Refused, match="still reachable from cp1 and cp3"):
         plan_replacement(snapshot_with(unreachable("cp2")), "cp2", CP2, moves=True)
     stopped = snapshot_with(etcd_down("cp2", data=True))
-    with pytest.raises(Refused, match="its data is still there"):
+    with pytest.raises(Refused, match="its data is still on the node"):
         plan_replacement(stopped, "cp2", CP2, moves=False)
     assert (
         stage_names(plan_replacement(stopped, "cp2", NodeOptions(("cp2",), abandon_data=True), moves=False))
@@ -156,7 +156,7 @@ def test_a_member_at_another_address_is_known_by_its_name_and_an_unnamed_one_by_
     still_serving = snapshot_with(
         at_new_address("cp2", OTHER), lambda raw: raw["etcd"]["servers"].append("10.203.0.12")
     )
-    with pytest.raises(Refused, match=r"still serves at 10.203.0.12"):
+    with pytest.raises(Refused, match=r"still running at 10.203.0.12"):
         plan_replacement(still_serving, "cp2", CP2, moves=False)
     unnamed = snapshot_with(member("cp2", name="", peer_urls=["https://10.203.0.99:2380"]))
     assert row is not None

@@ -25,7 +25,7 @@ def not_ready(raw: Raw) -> None:
 
 
 def test_a_worker_is_given_up_only_once_its_kubelet_is_silent_as_well() -> None:
-    with pytest.raises(Refused, match="its kubelet reports"):
+    with pytest.raises(Refused, match="its kubelet still reports"):
         refuse_unreachable_but_alive(snapshot_with(unreachable("wk1")), "wk1")
     refuse_unreachable_but_alive(snapshot_with(unreachable("wk1"), not_ready), "wk1")
 

@@ -1,4 +1,4 @@
-"""A run that adds, removes or replaces nodes."""
+"""The shared frame of a run that adds, removes, or replaces nodes."""
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -26,15 +26,15 @@ from cpkit.snapshot.collect import collect
 from cpkit.snapshot.model import Snapshot
 from cpkit.text import join
 
-BACK_TIMEOUT = 90.0  # for a node, or etcd, to be healthy after a change
+BACK_TIMEOUT = 90.0  # seconds for a node or etcd to become healthy after a change
 
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """What the user asked for."""
+    """The options of the `cpkit node` commands."""
 
-    nodes: tuple[str, ...]  # names, or NAME=ADDRESS of new ones
-    address: str = ""  # of the machine that replaces a node
+    nodes: tuple[str, ...]  # names, or NAME=ADDRESS for new nodes
+    address: str = ""  # of the replacement host
     abandon_data: bool = False
     allow_degraded: bool = False
     ignore: frozenset[str] = frozenset()
@@ -44,7 +44,7 @@ class NodeOptions:
 
 @dataclass(frozen=True)
 class NodeResult:
-    """The outcome of a change of nodes."""
+    """The result of adding, removing, or replacing nodes."""
 
     cluster: str
     plan: str
@@ -54,22 +54,22 @@ class NodeResult:
     availability: str = ""
     warning: str = ""
     directory: Path | None = None
-    budgets: tuple[ClosedBudget, ...] = ()  # that were closed when the plan was made
+    budgets: tuple[ClosedBudget, ...] = ()  # the budgets that were closed at planning time
 
 
-def parse_nodes(given: Sequence[str], held: Mapping[str, str]) -> dict[str, str]:
-    """Read NAME=ADDRESS, or the name of a node in the inventory, which holds these."""
+def parse_nodes(arguments: Sequence[str], addresses: Mapping[str, str]) -> dict[str, str]:
+    """Parse arguments that are NAME=ADDRESS or the name of a node in the inventory's `addresses`."""
     wanted: dict[str, str] = {}
-    for words in given:
-        name, _, address = words.partition("=")
-        if not address and name not in held:
-            raise UsageError(f"{name!r} is not in the inventory", hint=f"Give its address: {name}=192.0.2.14")
-        if address and held.get(name, address) != address:
+    for argument in arguments:
+        name, _, address = argument.partition("=")
+        if not address and name not in addresses:
+            raise UsageError(f"{name!r} is not in the inventory", hint=f"Specify its address: {name}=192.0.2.14")
+        if address and addresses.get(name, address) != address:
             raise UsageError(
-                f"{name} has the address {held[name]} in the inventory, not {address}",
-                hint=f"To replace its machine by another one: cpkit node replace {name} --address {address}",
+                f"{name} has the address {addresses[name]} in the inventory, not {address}",
+                hint=f"To move it to another host: cpkit node replace {name} --address {address}",
             )
-        wanted[name] = address or held[name]
+        wanted[name] = address or addresses[name]
     return wanted
 
 
@@ -81,7 +81,7 @@ class NodeChange:
     target: Cluster  # as the inventory will describe it
     options: NodeOptions
     plays: Plays
-    servers: tuple[str, ...]  # the control-plane nodes that answer
+    servers: tuple[str, ...]  # the reachable control-plane nodes
     plan: str = ""
     budgets: tuple[ClosedBudget, ...] = ()
     availability: str = ""
@@ -103,13 +103,13 @@ class NodeChange:
             require_preflight(self.target, self.listener, ignore=self.options.ignore, nodes=names)
 
     def approved(self, title: str, stages: Sequence[MembershipStage], notes: Sequence[str], confirm: Confirm) -> bool:
-        """Journal the plan and have it confirmed; False for a dry run."""
+        """Format the membership stages as a plan, and ask for confirmation. Returns False for a dry run."""
         warning = warn_if_even(len(stages[-1].members.voters))
         plan = "\n".join([title, *format_stages(stages), *notes, *([f"  ▲ {warning}"] if warning else [])])
         return self.confirmed(plan, confirm, stages=[stage.words for stage in stages])
 
     def confirmed(self, plan: str, confirm: Confirm, **journal: object) -> bool:
-        """Journal a plan and have it confirmed; False for a dry run."""
+        """Record a plan in the journal, and ask for confirmation. Returns False for a dry run."""
         self.plan = "\n".join([plan, *(f"  ▲ {warning}" for warning in budget_warnings(self.budgets))])
         self.run.write("plan", nodes=self.options.nodes, **journal)
         if not self.options.dry_run:
@@ -118,25 +118,27 @@ class NodeChange:
 
     @contextmanager
     def monitored(self) -> Iterator[None]:
-        """Probe the API meanwhile, and write the report however the change ends."""
+        """Probe the API during the block, and write the report even if the change fails."""
         self.run.report(nodes=self.options.nodes)
-        with monitored(self.plays, monitor_api(self.cluster, nodes=True)) as seen:
+        with monitored(self.plays, monitor_api(self.cluster, nodes=True)) as probes:
             yield
-        self.availability = seen.availability
+        self.availability = probes.availability
 
     def write_inventory(self, edit: Callable[[], str]) -> None:
-        """Edit the hosts file as it is by now, as somebody may have changed it meanwhile."""
+        """Edit the current hosts file, which someone may have changed since the run started."""
         with self.step("Write the inventory"):
             try:
                 text = edit()
             except UsageError as error:
-                reason = f"{self.cluster.inventory} was changed meanwhile, and cpkit cannot edit it: {error}"
-                raise CpkitError(reason, hint="Correct the file by hand. See: cpkit health") from error
+                reason = (
+                    f"{self.cluster.inventory} was modified during the run, and cpkit can no longer edit it: {error}"
+                )
+                raise CpkitError(reason, hint="Edit the file manually. See: cpkit health") from error
             self.run.log.touch()  # from here on, an interrupted run has something to resume
             self.cluster = write_hosts(self.cluster.inventory, text).with_sudo_password(self.cluster.sudo_password)
 
     def drain(self, snapshot: Snapshot, names: Collection[str]) -> list[str]:
-        """Drain those of the nodes that can be drained, and return them."""
+        """Drain the nodes that can be drained, and return their names."""
         if serving := drainable(snapshot, names):
             with self.step(f"Drain {join(serving)}", nodes=serving):
                 drain(self.cluster, serving, self.listener, timeout=self.options.drain_timeout)
@@ -151,7 +153,7 @@ class NodeChange:
     def wait(
         self, check: Callable[[Snapshot], Sequence[Finding]], problem: str, *, besides: Collection[str] = ()
     ) -> None:
-        """Wait until a check finds nothing that blocks; nodes `besides` are not asked."""
+        """Wait until a check has no blocking findings, without contacting the nodes in `besides`."""
         others = tuple(node for node in self.cluster.control_plane if node.name not in besides)
         cluster = replace(self.cluster, control_plane=others)
         _, findings = wait_until_healthy(

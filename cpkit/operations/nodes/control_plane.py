@@ -39,10 +39,10 @@ from cpkit.text import join
 
 
 def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Add nodes. The inventory names them from the start, so the same command resumes an interrupted run."""
-    held = {node.name: node.address for node in cluster.control_plane}
-    wanted = parse_nodes(options.nodes, held)
-    new = {name: address for name, address in wanted.items() if name not in held}
+    """Add nodes. They are written to the inventory first, so the same command resumes an interrupted run."""
+    addresses = {node.name: node.address for node in cluster.control_plane}
+    wanted = parse_nodes(options.nodes, addresses)
+    new = {name: address for name, address in wanted.items() if name not in addresses}
     target = with_nodes(cluster.inventory, new)[1] if new else cluster
     with open_node_change(cluster, target, options, listener, "node-add") as change:
         with change.step("Read the cluster"):
@@ -52,9 +52,9 @@ def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, con
             for name in wanted:
                 if member_state(snapshot, name) in {State.SILENT, State.SICK} or lost_its_data(snapshot, name):
                     raise Refused(
-                        "it is already a member of etcd, but does not serve",
+                        "node is already an etcd member, but the member is not serving",
                         node=name,
-                        hint="Start it: systemctl start etcd. If its machine or data is lost: "
+                        hint="Start etcd on the node: systemctl start etcd. If the host or its data is lost: "
                         f"cpkit node replace {name}",
                     )
             refuse_taken_names(snapshot, wanted)
@@ -63,7 +63,7 @@ def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, con
         change.preflight(wanted)
         nodes = join(f"{name} ({address})" for name, address in wanted.items())
         old = [name for name in wanted if has_leftover_data(snapshot, name)]
-        notes = [f"  {name}: etcd data of an earlier member is moved aside" for name in old]
+        notes = [f"  {name}: the etcd data of a previous member will be moved aside" for name in old]
         if change.approved(f"Add {nodes} to {cluster.name}, one etcd member at a time:", stages, notes, confirm):
             fetch_binaries(cluster, listener)
             with change.monitored():
@@ -74,7 +74,7 @@ def add_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, con
 
 
 def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Remove nodes. They leave the inventory last, so the same command resumes an interrupted run."""
+    """Remove nodes. They are removed from the inventory last, so the same command resumes an interrupted run."""
     names = options.nodes
     refuse_unknown_names(cluster, names)
     with open_node_change(cluster, cluster, options, listener, "node-remove") as change:
@@ -83,8 +83,8 @@ def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
             planned = snapshot.plan.control_plane
             if unknown := [name for name in names if name not in planned]:
                 raise UsageError(
-                    f"{unknown[0]!r} is neither a control-plane node of the inventory nor a member of etcd",
-                    hint=f"They are: {join(planned)}.",
+                    f"{unknown[0]!r} is neither a control-plane node in the inventory nor an etcd member",
+                    hint=f"Choose from: {join(planned)}.",
                 )
             refuse_during_restore(cluster)
             refuse_unknown_members(snapshot)
@@ -94,14 +94,14 @@ def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
             require_others_healthy(snapshot, names, allow_degraded=options.allow_degraded)
             change.budgets = plan_drain(cluster, snapshot, names)
             listed = frozenset(names) & {node.name for node in cluster.control_plane}
-            without_nodes(cluster.inventory, listed)  # refuse a file that cannot be changed
-        silent = {name: snapshot.nodes[name].error for name in names if snapshot.nodes[name].host is None}
+            without_nodes(cluster.inventory, listed)  # fails early if the file cannot be edited
+        unreachable = {name: snapshot.nodes[name].error for name in names if snapshot.nodes[name].host is None}
         notes = [
             f"  {name} ({planned[name]}): "
             + (
-                f"unreachable ({silent[name]}), left as it is"
-                if name in silent
-                else "services stop, data is moved aside"
+                f"unreachable ({unreachable[name]}), will not be cleaned up"
+                if name in unreachable
+                else "services will be stopped, and data moved aside"
             )
             for name in names
         ]
@@ -112,34 +112,34 @@ def remove_nodes(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
                 change.write_inventory(lambda: without_nodes(cluster.inventory, listed))
         units = f"kubelet {' '.join(cluster.network.units)} kube-apiserver kube-controller-manager kube-scheduler etcd"
         stop = f"systemctl disable --now {units}"
-        warning = f"{join(silent)} still has the cluster's keys. If it comes back, run there: {stop}" if silent else ""
-        return change.result(warning)
+        warning = f"{join(unreachable)} still has the cluster's keys. If it comes back, run this on it: {stop}"
+        return change.result(warning if unreachable else "")
 
 
 def replace_node(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Replace a node whose machine or disk is lost; the same command resumes an interrupted run."""
+    """Replace a node whose host or disk is lost; the same command resumes an interrupted run."""
     (name,) = options.nodes
-    here = {node.name: node.address for node in cluster.control_plane}
-    require_known([name], here, "a control-plane node")
-    address = options.address or here[name]
-    moves = address != here[name]
+    addresses = {node.name: node.address for node in cluster.control_plane}
+    require_known([name], addresses, "a control-plane node")
+    address = options.address or addresses[name]
+    moves = address != addresses[name]
     target = with_address(cluster.inventory, name, address)[1] if moves else cluster
     with open_node_change(cluster, target, options, listener, "node-replace") as change:
         with change.step("Read the cluster"):
             snapshot = collect_with_retries(cluster, [name])
-            found = plan_replacement(snapshot, name, options, moves=moves)
+            replacement = plan_replacement(snapshot, name, options, moves=moves)
             refuse_unfinished_change(cluster, snapshot, [name])
-        if found.nothing:
-            return NodeResult(cluster.name, f"{name} is a healthy member; there is nothing to replace.")
+        if replacement.nothing:
+            return NodeResult(cluster.name, f"{name} is a healthy etcd member; there is nothing to replace.")
         change.preflight([name])
-        notes = [] if found.gone else ["  the lost member was already removed; this resumes"]
-        title = f"Replace {name} of {cluster.name} by the machine at {address}:"
-        if change.approved(title, found.stages, notes, confirm):
+        notes = [] if replacement.gone else ["  resuming: the lost member has already been removed"]
+        title = f"Replace {name} in {cluster.name} with the host at {address}:"
+        if change.approved(title, replacement.stages, notes, confirm):
             fetch_binaries(cluster, listener)
             with change.monitored():
-                if found.gone:
+                if replacement.gone:
                     with change.step(f"Remove the lost member {name} from etcd", nodes=[name]):
-                        _remove_member(change, found.gone, [name])
+                        _remove_member(change, replacement.gone, [name])
                 if moves:
                     change.write_inventory(lambda: with_address(cluster.inventory, name, address)[0])
                 _join_nodes(change, [name])
@@ -147,14 +147,14 @@ def replace_node(cluster: Cluster, options: NodeOptions, listener: Listener, *, 
 
 
 def _join_nodes(change: NodeChange, names: Sequence[str]) -> None:
-    """Make nodes of machines; each step is skipped if it was done before.
+    """Turn hosts into control-plane nodes, skipping the steps that are already done.
 
-    The invariant: data of an earlier member is moved aside before a new member is added, so data beside an added member
-    is that member's own; and an API server uses a member only once that may vote.
+    A previous member's data is moved aside before the new member is added, so any data found afterward belongs to the
+    new member. An API server starts only after its member has been promoted to a voter.
     """
     snapshot = collect_with_retries(change.cluster, names, new_machines=True)
-    # One that still does not answer fails in the play, which would prepare nothing without it. Others that have lost
-    # their data are replaced afterwards.
+    # A new host that is still unreachable stays in the list, so that the play fails. Other nodes that have lost their
+    # data are left out; they are replaced later.
     hosts = {name: snapshot.nodes[name].host for name in snapshot.plan.control_plane}
     present = [name for name, host in hosts.items() if name in names or (host and host.etcd_data is not False)]
     old = [name for name in names if has_leftover_data(snapshot, name)]
@@ -169,8 +169,8 @@ def _join_nodes(change: NodeChange, names: Sequence[str]) -> None:
         _update_balancers(change, snapshot, present)
         with change.step(f"Wait for {join(names)} to be healthy", nodes=names):
             change.wait(
-                lambda seen: [found for name in names for found in gate_after(seen, name)],
-                "it started, but is unhealthy",
+                lambda current: [finding for name in names for finding in gate_after(current, name)],
+                "node started, but is unhealthy",
             )
 
 
@@ -178,7 +178,7 @@ def _join_etcd(change: NodeChange, name: str, joining_nodes: Sequence[str]) -> N
     snapshot = collect_with_retries(change.cluster, joining_nodes, new_machines=True)
     if member_state(snapshot, name) is State.HEALTHY:
         return
-    joining(membership(snapshot), [name])  # refuse it if quorum is in danger by now
+    joining(membership(snapshot), [name])  # refuses if quorum is now at risk
     url = f"https://{host_port(snapshot.plan.control_plane[name], ETCD_PORT)}"
     etcd = EtcdMembership(members_over_ssh(change.cluster), snapshot, [name])
     with change.step(f"Add {name} to etcd as a learner", nodes=[name]):
@@ -191,11 +191,11 @@ def _join_etcd(change: NodeChange, name: str, joining_nodes: Sequence[str]) -> N
     with change.step(f"Promote {name} to a voting member", nodes=[name]):
         etcd.promote(url)
 
-        def votes(seen: Snapshot) -> Sequence[Finding]:
-            state = member_state(seen, name)
-            return () if state is State.HEALTHY else (Finding("etcd.members", name, "fail", f"its member is {state}"),)
+        def votes(current: Snapshot) -> Sequence[Finding]:
+            state = member_state(current, name)
+            return () if state is State.HEALTHY else (Finding("etcd.members", name, "fail", f"etcd member is {state}"),)
 
-        change.wait(votes, "it may vote, but does not serve")
+        change.wait(votes, "etcd member was promoted, but is not serving")
 
 
 def _update_balancers(
@@ -204,10 +204,10 @@ def _update_balancers(
     balancers = [name for name, facts in snapshot.load_balancers.items() if facts.host]
     for name in snapshot.plan.load_balancers:
         if name not in balancers:
-            change.listener.say(f"{name} is unreachable. Once it is back, update it: cpkit bootstrap")
+            change.listener.say(f"{name} is unreachable. When it is back, update it with: cpkit bootstrap")
     if balancers:
         with change.step("Update the load balancers"):
-            # The cluster is degraded, and a balancer that reloads drops no connection: no health checks.
+            # Skip the health gate: the cluster is degraded, and a reload drops no connections.
             change.play(
                 "steps/load_balancers.yml",
                 [*servers, *balancers],
@@ -248,18 +248,18 @@ def _take_out_nodes(change: NodeChange, snapshot: Snapshot, stages: Sequence[Mem
                 change.play("node_remove.yml", reachable, tags="control_plane")
         remove_members(healthy, names)
         if reachable:
-            with change.step(f"Stop etcd on {join(reachable)}, and move everything aside", nodes=reachable):
+            with change.step(f"Stop etcd on {join(reachable)} and move the data aside", nodes=reachable):
                 change.play("node_remove.yml", reachable, tags="etcd")
-        with change.step(f"Delete the Nodes {join(names)}", nodes=names):
+        with change.step(f"Delete the Node object of {join(names)}", nodes=names):
             kubectl(staying, "delete", "nodes", "--ignore-not-found", names=names)
             left = [node.name for node in others if node.name in present]
             change.play("node_remove.yml", left, tags="addons", cluster__leaving=sorted(names))
 
 
 def _remove_member(change: NodeChange, row: MemberRow, leaving_nodes: Collection[str]) -> None:
-    """Remove a member, after it has handed leadership over, and wait until the others agree on a leader."""
+    """Transfer leadership if needed, remove a member, and wait until the others agree on a leader."""
     members, now = members_over_ssh(change.cluster), collect_with_retries(change.cluster, leaving_nodes)
-    if any(each.id == row.id for each in now.etcd.members):
+    if any(member.id == row.id for member in now.etcd.members):
         staying = {
             name: status.applied
             for name, status in now.etcd.statuses.items()
@@ -269,15 +269,15 @@ def _remove_member(change: NodeChange, row: MemberRow, leaving_nodes: Collection
             hand_over_leadership(members, now, max(staying, key=lambda name: staying[name]))
         EtcdMembership(members, now, leaving_nodes).remove(row.id)
     change.wait(
-        lambda seen: judge(seen, ("etcd.quorum", "etcd.leader")),
-        "it was removed, but etcd is unhealthy",
+        lambda current: judge(current, ("etcd.quorum", "etcd.leader")),
+        "etcd is unhealthy after the member was removed",
         besides=leaving_nodes,
     )
 
 
 @dataclass(frozen=True)
 class Replacement:
-    """What a replacement has to do."""
+    """The remaining steps of a node replacement."""
 
     stages: tuple[MembershipStage, ...]
     gone: MemberRow | None  # the lost member; None once it was removed
@@ -285,56 +285,56 @@ class Replacement:
 
 
 def plan_replacement(snapshot: Snapshot, name: str, options: NodeOptions, *, moves: bool) -> Replacement:
-    """Decide what is left to do, wherever an earlier run stopped; refuse to replace a node that is alive."""
+    """Plan the remaining steps, wherever a previous run stopped. Refuses to replace a node that is still running."""
     if not snapshot.etcd.members:
-        hint = "Start the members that can be started; if a majority is lost for good: cpkit etcd recover"
+        hint = "Start as many members as possible. If a majority is permanently lost: cpkit etcd recover"
         raise Unreachable("etcd has no quorum, so no member can be replaced", hint=hint)
     known = with_planned_members(snapshot, [name])
     refuse_unknown_members(known)
     row, state = member_row(known, name), member_state(known, name)
-    elsewhere = row is not None and snapshot.member_node(row) != name  # the inventory has the new address already
+    elsewhere = row is not None and snapshot.member_node(row) != name  # the inventory already has the new address
     if elsewhere:
         refuse_unreachable_but_alive(known, name)
     gone = row if row is not None and (elsewhere or _is_gone(known, name, row, options, moves=moves)) else None
     members = membership(known)
     stages = replacing(members, name) if gone else joining(members, [name])
-    healthy = state is State.HEALTHY and not any(found.blocks for found in gate_after(known, name))
+    healthy = state is State.HEALTHY and not any(finding.blocks for finding in gate_after(known, name))
     if not healthy:
         require_others_healthy(known, [name], allow_degraded=options.allow_degraded)
     return Replacement(stages, gone, nothing=healthy)
 
 
 def _is_gone(snapshot: Snapshot, name: str, row: MemberRow, options: NodeOptions, *, moves: bool) -> bool:
-    """Whether a member is lost for good; raise when that cannot be known."""
+    """Return whether a member is permanently lost, and raise an error if that cannot be determined."""
     facts, state = snapshot.nodes[name], member_state(snapshot, name)
     refuse_unreachable_but_alive(snapshot, name)
     if moves:
         if facts.host is not None:
             raise Refused(
-                f"the machine at {facts.address} answers, and would come back beside the new one",
+                f"the old host at {facts.address} is still up, and would conflict with its replacement",
                 node=name,
-                hint="Power it off first. If it is sound: cpkit node remove it, and cpkit node add the other one.",
+                hint="Power it off first. If it is healthy, use cpkit node remove and cpkit node add instead.",
             )
         return True
     if state is State.HEALTHY:
         return False
     if facts.host is None:
         raise Unreachable(
-            f"no machine answers in its place: {facts.error}",
+            f"replacement host is unreachable: {facts.error}",
             node=name,
-            hint=f"Start a machine at {facts.address}, or name another one: --address ADDRESS\n  {facts.hint}",
+            hint=f"Start a host at {facts.address}, or specify another with --address ADDRESS\n  {facts.hint}",
         )
     if facts.host.etcd_data is None:
-        raise Unreachable("unknown whether etcd has data there", node=name, hint="See: cpkit health")
-    if not row.name:  # it was added, and has not started yet
+        raise Unreachable("cannot determine whether the node has etcd data", node=name, hint="See: cpkit health")
+    if not row.name:  # the member was added, but has never started
         return False
     if facts.host.etcd_data and state is State.LEARNER:
         return False
     if facts.host.etcd_data and not options.abandon_data:
         raise Refused(
-            "etcd does not serve there, and its data is still there",
+            "etcd is not serving, but its data is still on the node",
             node=name,
-            hint=f"On {name}: systemctl start etcd; for the reason: journalctl -u etcd\n"
-            "  If the data is damaged, have it moved aside: --abandon-data",
+            hint=f"Start it on {name} with systemctl start etcd, and check its log with journalctl -u etcd.\n"
+            "  If the data is corrupt, pass --abandon-data to move it aside.",
         )
     return True

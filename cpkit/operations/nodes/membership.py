@@ -1,4 +1,4 @@
-"""Change the list of etcd's members."""
+"""Add, promote, and remove etcd members."""
 
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from cpkit.etcd.client import MemberClient
 
 T = TypeVar("T")
-MEMBER_TIMEOUT = 60.0  # for 5 s after any change, etcd may refuse another one
-CATCH_UP_TIMEOUT = 300.0  # for a learner to receive the leader's log
+MEMBER_TIMEOUT = 60.0  # seconds; etcd may reject a membership change for 5 s after the previous one
+CATCH_UP_TIMEOUT = 300.0  # seconds for a learner to receive the leader's log
 POLL_INTERVAL = 0.3
 
 
 class EtcdMembership:
-    """Change the member list through members that serve."""
+    """Changes etcd's membership through its healthy voting members."""
 
     def __init__(self, members: MemberAccess, snapshot: Snapshot, besides: Collection[str] = ()) -> None:
         self._members = members
@@ -36,14 +36,15 @@ class EtcdMembership:
         ]
 
     def add_learner(self, url: str) -> tuple[MemberRow, ...]:
-        """Have a member at this URL, and return the member list."""
+        """Add a learner at this peer URL unless the member exists, and return the member list."""
 
         def attempt(client: "MemberClient") -> tuple[MemberRow, ...]:
             listed = client.members()
             if any(url in member.peer_urls for member in listed):
                 return listed
             if learners := [member.name or member.id for member in listed if member.learner]:
-                raise Refused(f"{learners[0]} is already a learner, and etcd allows one at a time", hint="Try later.")
+                text = f"{learners[0]} is already a learner, and etcd allows only one at a time"
+                raise Refused(text, hint="Try again after it has been promoted or removed.")
             client.add_learner(url)
             return client.members()
 
@@ -53,12 +54,12 @@ class EtcdMembership:
         """Promote the member at this URL once it has caught up."""
 
         def attempt(client: "MemberClient") -> None:
-            found = next((member for member in client.members() if url in member.peer_urls), None)
-            if found is None:
-                raise Refused(f"the member at {url} was removed meanwhile", hint="Run the same command again.")
-            if found.learner:
+            joiner = next((member for member in client.members() if url in member.peer_urls), None)
+            if joiner is None:
+                raise Refused(f"the etcd member at {url} no longer exists", hint="Run the same command again.")
+            if joiner.learner:
                 try:
-                    client.promote(found.id)
+                    client.promote(joiner.id)
                 except EtcdRefused as error:
                     if "sync with leader" not in error.message:
                         raise
@@ -68,13 +69,13 @@ class EtcdMembership:
 
     def remove(self, member: str) -> None:
         def attempt(client: "MemberClient") -> None:
-            if any(each.id == member for each in client.members()):
+            if any(row.id == member for row in client.members()):
                 client.remove(member)
 
         self._retry(attempt, MEMBER_TIMEOUT)
 
     def _retry(self, attempt: "Callable[[MemberClient], T]", timeout: float) -> T:
-        """Ask one member after the other, as long as etcd only says that it cannot yet."""
+        """Try each member in turn, and retry temporary errors until the timeout."""
         deadline = time.monotonic() + scaled(timeout)
         while self._names:
             for name in self._names:
@@ -86,7 +87,7 @@ class EtcdMembership:
                         error.hint = "See: cpkit health. Then run the same command again."
                         raise
                     time.sleep(POLL_INTERVAL)
-        raise CpkitError("no member of etcd serves", hint="See: cpkit health")
+        raise CpkitError("no etcd member is serving requests", hint="See: cpkit health")
 
 
 SIZE_INTERVAL, SIZE_TIMEOUT = 2.0, 10.0
@@ -94,7 +95,7 @@ SIZE_INTERVAL, SIZE_TIMEOUT = 2.0, 10.0
 
 @contextmanager
 def show_copy(node: Node, data_dir: str, meter: Meter) -> Iterator[None]:
-    """Show how much data a member has received, which takes hours where there is much and the network is slow."""
+    """Show how much data a new member has received. A large database on a slow network can take hours."""
     over = Event()
 
     def watch() -> None:
@@ -102,7 +103,7 @@ def show_copy(node: Node, data_dir: str, meter: Meter) -> Iterator[None]:
             while not over.wait(SIZE_INTERVAL):
                 argv = ["du", "--summarize", "--bytes", f"{data_dir}/member/snap"]
                 done = connection.run(argv, sudo=True, timeout=SIZE_TIMEOUT)
-                if not done.rc:  # it is there once etcd has begun
+                if not done.rc:  # the directory exists once etcd has started
                     meter.advance(int(done.stdout.split()[0]))
 
     watcher = Thread(target=watch, daemon=True)

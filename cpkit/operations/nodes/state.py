@@ -1,4 +1,4 @@
-"""What a snapshot says about nodes and members that are to change."""
+"""Snapshot queries and safety checks for the nodes and etcd members that are about to change."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -21,19 +21,19 @@ from cpkit.snapshot.restore import read_restore_facts
 from cpkit.text import join
 
 ETCD_PORT, API_PORT = 2380, 6443
-REACHABLE_TIMEOUT = 75.0  # seconds; a busy machine is not dead, and a Node counts as ready for 50 s after its end
+REACHABLE_TIMEOUT = 75.0  # seconds; a host may only be busy, and a dead node stays Ready for 50 s
 
 
 def collect_with_retries(cluster: Cluster, besides: Collection[str], *, new_machines: bool = False) -> Snapshot:
-    """Read a cluster; read again while a node does not answer that is not `besides`, or may still be alive.
+    """Take a snapshot, and retry while a node is unreachable, unless it is in `besides` and appears to be down.
 
-    If `besides` are new machines, they have no etcd yet, but must answer: what they hold decides how they are prepared.
+    With `new_machines`, the hosts in `besides` have no etcd yet, but must be reachable so that they can be inspected.
     """
 
     def is_complete(snapshot: Snapshot) -> bool:
-        silent = {name for name, facts in snapshot.nodes.items() if facts.host is None}
-        silent |= {name for name, status in snapshot.etcd.statuses.items() if status.error}
-        return not any(should_answer(snapshot, name) for name in silent)
+        unreachable = {name for name, facts in snapshot.nodes.items() if facts.host is None}
+        unreachable |= {name for name, status in snapshot.etcd.statuses.items() if status.error}
+        return not any(should_answer(snapshot, name) for name in unreachable)
 
     def should_answer(snapshot: Snapshot, name: str) -> bool:
         machine_is_new = new_machines and snapshot.nodes[name].host is None
@@ -45,7 +45,7 @@ def collect_with_retries(cluster: Cluster, besides: Collection[str], *, new_mach
 
 
 def refuse_unknown_names(cluster: Cluster, names: Collection[str]) -> None:
-    """Refuse a mistyped name before all machines are read; one that the inventory lacks may still be a member's."""
+    """Reject a mistyped name before all hosts are read. A name that is not in the inventory may be an etcd member."""
     known = [node.name for node in (*cluster.control_plane, *cluster.workers)]
     for member in cluster.members.values() if {*names} - {*known} else ():
         try:
@@ -53,15 +53,16 @@ def refuse_unknown_names(cluster: Cluster, names: Collection[str]) -> None:
                 members = [row.name or row.id for row in client.members()]
         except CpkitError:
             continue
-        require_known(names, dict.fromkeys([*known, *members]), "a Node of the inventory or a member of etcd")
+        require_known(names, dict.fromkeys([*known, *members]), "a node in the inventory or an etcd member")
         return
 
 
 def member_row(snapshot: Snapshot, name: str) -> MemberRow | None:
-    """Find a node's member: by its address, or by its name if the machine's address has changed."""
+    """Find a node's etcd member by address, or by name if the address has changed."""
     rows = snapshot.etcd.members
-    here = next((row for row in rows if snapshot.member_node(row) == name), None)
-    return here or next((row for row in rows if name == (row.name or row.id) and not snapshot.member_node(row)), None)
+    by_address = next((row for row in rows if snapshot.member_node(row) == name), None)
+    by_name = next((row for row in rows if name == (row.name or row.id) and not snapshot.member_node(row)), None)
+    return by_address or by_name
 
 
 def member_state(snapshot: Snapshot, name: str) -> State | None:
@@ -69,13 +70,13 @@ def member_state(snapshot: Snapshot, name: str) -> State | None:
 
 
 def with_planned_members(snapshot: Snapshot, names: Collection[str]) -> Snapshot:
-    """Treat members of these names as nodes, though the inventory has another address for them or none."""
+    """Treat the named etcd members as nodes, even if the inventory omits them or has a different address."""
     for row in snapshot.etcd.members:
         name = row.name or row.id
         if name not in names or snapshot.member_node(row) or member_row(snapshot, name) != row:
             continue
         address = row.peer_urls[0].split("//", 1)[-1].rsplit(":", 1)[0]
-        error = "it is not at the address in the inventory"
+        error = "the member's address is not in the inventory"
         nodes = {other: _without_peers(facts, [name]) for other, facts in snapshot.nodes.items()}
         snapshot = replace(
             snapshot,
@@ -87,7 +88,7 @@ def with_planned_members(snapshot: Snapshot, names: Collection[str]) -> Snapshot
 
 
 def _without_peers(facts: NodeFacts, names: Collection[str]) -> NodeFacts:
-    """Drop what a node says about its connections to others."""
+    """Remove the results of a node's connectivity checks to the named peers."""
     if facts.host is None:
         return facts
     peers = {target: error for target, error in facts.host.peers.items() if target.rsplit(":", 1)[0] not in names}
@@ -95,7 +96,7 @@ def _without_peers(facts: NodeFacts, names: Collection[str]) -> NodeFacts:
 
 
 def nodes_that_reach(snapshot: Snapshot, name: str) -> list[str]:
-    """The nodes that reach this one on etcd's port or the API's."""
+    """List the nodes that can connect to this node's etcd peer port or API port."""
     ports = [f"{name}:{port}" for port in (ETCD_PORT, API_PORT)]
     return [
         other
@@ -105,79 +106,80 @@ def nodes_that_reach(snapshot: Snapshot, name: str) -> list[str]:
 
 
 def etcd_is_stopped(snapshot: Snapshot, name: str) -> bool:
-    """Whether the node itself says that its etcd is not running."""
+    """Whether the node reports that its etcd is not running."""
     host = snapshot.nodes[name].host if name in snapshot.nodes else None
     return host is not None and not ("etcd" in host.units and host.units["etcd"].running)
 
 
 def lost_its_data(snapshot: Snapshot, name: str) -> bool:
-    """Whether a member has started once, and its machine has no data of it any more."""
+    """Whether a member has started before, but its host no longer has its data."""
     row, host = member_row(snapshot, name), snapshot.nodes[name].host
     return row is not None and bool(row.name) and host is not None and host.etcd_data is False
 
 
 def has_leftover_data(snapshot: Snapshot, name: str) -> bool:
-    """Whether a machine has data of an earlier member; without quorum, nobody says which members there are."""
+    """Whether a host has a previous member's data. Without quorum the member list is unknown, so this is false."""
     host = snapshot.nodes[name].host
     gone = bool(snapshot.etcd.members) and member_row(snapshot, name) is None
     return gone and host is not None and bool(host.etcd_data)
 
 
 def require_others_healthy(snapshot: Snapshot, names: Collection[str], *, allow_degraded: bool) -> None:
-    """Refuse a change while other nodes are unhealthy; what the changed ones say of them does not count."""
+    """Refuse a change while other nodes are unhealthy; connectivity reported by the changed nodes is ignored."""
     quiet = {n: _without_peers(facts, snapshot.nodes) if n in names else facts for n, facts in snapshot.nodes.items()}
     besides = {*names, *spare_balancers(snapshot)}
-    found = judge(replace(snapshot, nodes=quiet), gate_checks("before"))
+    findings = judge(replace(snapshot, nodes=quiet), gate_checks("before"))
     if not allow_degraded:
         hint = "Nothing was changed. To continue anyway, if quorum allows it: --allow-degraded"
-        others = [each for each in found if each.node not in besides]
+        others = [finding for finding in findings if finding.node not in besides]
         raise_blocking(others, "the rest of the cluster is unhealthy", hint)
 
 
 def refuse_unreachable_but_alive(snapshot: Snapshot, name: str) -> None:
-    """Refuse to give up a node that SSH does not reach and that still serves: it must not run beside the cluster."""
+    """Refuse to abandon a node that is unreachable over SSH but still running, because it cannot be stopped."""
     if name not in snapshot.nodes or snapshot.nodes[name].host is not None:
         return
     if name in snapshot.workers:
         if runs_pods(snapshot, name):
             raise Refused(
-                f"SSH failed ({snapshot.nodes[name].error}), but its kubelet reports to the API server",
+                f"SSH failed ({snapshot.nodes[name].error}), but its kubelet still reports to the API server",
                 node=name,
                 hint="Its Pods would run twice. Power it off, or fix SSH.",
             )
         return
-    if by := nodes_that_reach(snapshot, name):
+    if peers := nodes_that_reach(snapshot, name):
         raise Refused(
-            f"SSH failed ({snapshot.nodes[name].error}), but it still answers {join(by)}",
+            f"SSH failed ({snapshot.nodes[name].error}), but the node is still reachable from {join(peers)}",
             node=name,
-            hint="It would keep running beside the cluster. Power it off, or fix SSH.",
+            hint="Its services would keep running outside the cluster. Power it off, or fix SSH.",
         )
     address = snapshot.plan.control_plane[name]
-    dialled = any(f"{name}:{ETCD_PORT}" in facts.host.peers for facts in snapshot.nodes.values() if facts.host)
-    if not dialled and address in (snapshot.etcd.servers or ()):
+    probed = any(f"{name}:{ETCD_PORT}" in facts.host.peers for facts in snapshot.nodes.values() if facts.host)
+    if not probed and address in (snapshot.etcd.servers or ()):
         raise Refused(
-            f"its API server still serves at {address}",
+            f"the API server is still running at {address}",
             node=name,
-            hint="It would keep running beside the cluster. Power it off; 15 s later it counts as gone.",
+            hint="It would keep running outside the cluster. Power off the host, wait 15 s, and try again.",
         )
 
 
 def refuse_unfinished_change(cluster: Cluster, snapshot: Snapshot, names: Collection[str]) -> None:
-    """Refuse to add these nodes during an upgrade, a rotation of keys or a restore.
+    """Refuse to add these nodes during an upgrade, a key rotation, or a restore.
 
-    What a machine holds that is no member does not count: it may have been removed before an upgrade.
+    Hosts that are not etcd members are ignored, because they may have been removed before an upgrade.
     """
     members = {name: address for name, address in snapshot.plan.control_plane.items() if member_row(snapshot, name)}
     snapshot = replace(snapshot, plan=replace(snapshot.plan, control_plane=members))
-    gone = "If a machine is gone for good, remove it first: cpkit node remove NODE"
+    gone = "If a host is permanently lost, remove it first: cpkit node remove NODE"
     try:
         require_inventory_versions(snapshot)
         refuse_newer_kubelets(snapshot, names)
     except Refused as error:
         error.hint += f"\n  {gone}"
         raise
-    if differ := next((found for found in judge(snapshot, ["api.encryption"]) if found.level == "fail"), None):
-        raise Refused(differ.text, node=differ.node, hint=f"{gone}\n  {differ.hint}")
+    encryption = judge(snapshot, ["api.encryption"])
+    if mismatch := next((finding for finding in encryption if finding.level == "fail"), None):
+        raise Refused(mismatch.text, node=mismatch.node, hint=f"{gone}\n  {mismatch.hint}")
     if rotated := new_cas(snapshot):
         raise Refused(
             "a CA rotation is in progress, and no node can join before it has finished",
@@ -187,8 +189,8 @@ def refuse_unfinished_change(cluster: Cluster, snapshot: Snapshot, names: Collec
 
 
 def refuse_during_restore(cluster: Cluster) -> None:
-    if begun := restore_in_progress(read_restore_facts(cluster, ())):
+    if restore := restore_in_progress(read_restore_facts(cluster, ())):
         raise Refused(
-            f"a restore of {begun.backup} is in progress",
+            f"a restore of {restore.backup} is in progress",
             hint="Finish it with the same command, or undo it: cpkit restore etcd --abort",
         )

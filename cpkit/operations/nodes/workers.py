@@ -19,10 +19,10 @@ from cpkit.text import join
 
 
 def add_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Add workers. The inventory names them from the start, so the same command resumes an interrupted run."""
-    held = {node.name: node.address for node in cluster.workers}
-    wanted = parse_nodes(options.nodes, held)
-    new = {name: address for name, address in wanted.items() if name not in held}
+    """Add workers. They are written to the inventory first, so the same command resumes an interrupted run."""
+    addresses = {node.name: node.address for node in cluster.workers}
+    wanted = parse_nodes(options.nodes, addresses)
+    new = {name: address for name, address in wanted.items() if name not in addresses}
     target = with_nodes(cluster.inventory, new, "worker")[1] if new else cluster
     with open_node_change(cluster, target, options, listener, "node-add") as change:
         with change.step("Read the cluster"):
@@ -42,22 +42,22 @@ def add_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *, c
 
 
 def remove_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Remove workers. They leave the inventory last, so the same command resumes an interrupted run."""
+    """Remove workers. They are removed from the inventory last, so the same command resumes an interrupted run."""
     names = options.nodes
-    without_nodes(cluster.inventory, frozenset(names), "worker")  # refuse a file that cannot be changed
+    without_nodes(cluster.inventory, frozenset(names), "worker")  # fails early if the file cannot be edited
     with open_node_change(cluster, cluster, options, listener, "node-remove") as change:
         with change.step("Read the cluster"):
             snapshot = _collect(cluster, *names)
             change.budgets = plan_drain(cluster, snapshot, names)
-        silent = [name for name in names if snapshot.nodes[name].host is None]
+        unreachable = [name for name in names if snapshot.nodes[name].host is None]
         lines = [
             f"  {name}: "
             + (
-                "drained first"
+                "will be drained first"
                 if runs_pods(snapshot, name)
-                else "it is not ready, so its Pods start elsewhere within a minute"
+                else "not ready, so its Pods will be rescheduled within a minute"
             )
-            + (", unreachable, left as it is" if name in silent else "")
+            + ("; unreachable, will not be cleaned up" if name in unreachable else "")
             for name in names
         ]
         title = f"Remove {join(names)} from {cluster.name}; files are moved aside, not deleted:"
@@ -67,30 +67,30 @@ def remove_workers(cluster: Cluster, options: NodeOptions, listener: Listener, *
                     _take_out_workers(change, snapshot, names)
                 change.write_inventory(lambda: without_nodes(cluster.inventory, frozenset(names), "worker"))
         stop = f"systemctl disable --now kubelet {' '.join(cluster.network.units)}"
-        return change.result(f"If {join(silent)} comes back, run there: {stop}" if silent else "")
+        return change.result(f"If {join(unreachable)} comes back, run this on it: {stop}" if unreachable else "")
 
 
 def replace_worker(cluster: Cluster, options: NodeOptions, listener: Listener, *, confirm: Confirm) -> NodeResult:
-    """Replace a worker whose machine or disk is lost; the same command resumes an interrupted run."""
+    """Replace a worker whose host or disk is lost; the same command resumes an interrupted run."""
     (name,) = options.nodes
-    here = {node.name: node.address for node in cluster.workers}
-    address = options.address or here[name]
-    moves = address != here[name]
+    addresses = {node.name: node.address for node in cluster.workers}
+    address = options.address or addresses[name]
+    moves = address != addresses[name]
     target = with_address(cluster.inventory, name, address, "worker")[1] if moves else cluster
     with open_node_change(cluster, target, options, listener, "node-replace") as change:
         with change.step("Read the cluster"):
             snapshot = _collect(cluster, *([name] if moves else []))
         if not unready_nodes(snapshot, [name]):
-            return NodeResult(cluster.name, f"{name} runs Pods; there is nothing to replace.")
+            return NodeResult(cluster.name, f"{name} is ready; there is nothing to replace.")
         refuse_unfinished_change(cluster, snapshot, [name])
         if moves and snapshot.nodes[name].host is not None:
-            text = f"the machine at {here[name]} answers, and would come back beside the new one"
+            text = f"the old host at {addresses[name]} is still up, and would conflict with its replacement"
             raise Refused(text, node=name, hint="Power it off first.")
         change.budgets = plan_drain(cluster, snapshot, [name])
         change.preflight([name])
-        plan = f"Replace the worker {name} of {cluster.name} by the machine at {address}"
+        plan = f"Replace worker {name} in {cluster.name} with the host at {address}"
         if moves:
-            plan += f"\n  {here[name]} must be off, and stay off: the same Pods would run on both."
+            plan += f"\n  {addresses[name]} must stay powered off, or the same Pods would run on both hosts."
         if change.confirmed(plan, confirm):
             fetch_binaries(cluster, listener, without=CONTROL_PLANE_ONLY)
             with change.monitored():
@@ -103,10 +103,10 @@ def replace_worker(cluster: Cluster, options: NodeOptions, listener: Listener, *
 
 
 def _collect(cluster: Cluster, *besides: str) -> Snapshot:
-    """Read the cluster; refused while one of `besides` runs Pods and SSH does not reach it: they would run twice."""
+    """Take a snapshot. Refuses if a node in `besides` is ready but unreachable, because its Pods would run twice."""
     snapshot = collect_with_retries(cluster, besides)
     if snapshot.kube_nodes is None:
-        raise Refused("no API server tells the cluster's Nodes", hint="See: cpkit health")
+        raise Refused("cannot list nodes: no API server is reachable", hint="See: cpkit health")
     for name in besides:
         refuse_unreachable_but_alive(snapshot, name)
     return snapshot
@@ -121,10 +121,10 @@ def _start_workers(change: NodeChange, names: tuple[str, ...]) -> None:
 
 
 def _take_out_workers(change: NodeChange, snapshot: Snapshot, names: Sequence[str]) -> None:
-    """Drain workers, and stop them before their Nodes are deleted: a kubelet that runs on would not register again."""
+    """Drain and stop workers, and then delete their Node objects. A running kubelet would not register again."""
     change.drain(snapshot, names)
     if reachable := [name for name in names if snapshot.nodes[name].host]:
-        with change.step(f"Stop the kubelet on {join(reachable)}, and move everything aside", nodes=reachable):
+        with change.step(f"Stop the kubelet on {join(reachable)} and move the data aside", nodes=reachable):
             change.play("worker_remove.yml", [*change.servers, *reachable])
-    with change.step(f"Delete the {'Nodes' if len(names) > 1 else 'Node'} {join(names)}", nodes=names):
+    with change.step(f"Delete the Node object of {join(names)}", nodes=names):
         kubectl(change.cluster, "delete", "nodes", "--ignore-not-found", names=names)
