@@ -4,10 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from cpkit.backup.archive import (
-    Manifest,
-    parse_name,
-)
+from cpkit.backup.archive import Manifest, parse_name
 from cpkit.backup.catalog import Trust, newest_first
 
 

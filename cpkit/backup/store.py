@@ -12,10 +12,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from cpkit.backup.archive import (
-    BackupError,
-    DamagedBackup,
-)
+from cpkit.backup.archive import BackupError, DamagedBackup
 from cpkit.errors import UsageError
 from cpkit.inventory.cluster import Node, SshTarget
 from cpkit.inventory.validators import store_location

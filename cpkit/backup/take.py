@@ -21,15 +21,7 @@ from cpkit.backup.files import (
     require_consistent_files,
     without_secrets,
 )
-from cpkit.backup.keys import (
-    ChunkReader,
-    EncryptWith,
-    Passphrase,
-    Recipients,
-    encrypt,
-    encryption_keys,
-    label,
-)
+from cpkit.backup.keys import ChunkReader, EncryptWith, Passphrase, Recipients, encrypt, encryption_keys, label
 from cpkit.backup.passphrase import Readable
 from cpkit.backup.signature import public_half
 from cpkit.backup.source import choose_member, count_resources, refuse_minority

@@ -7,7 +7,9 @@ import typer
 from typer.completion import get_completion_script  # type: ignore[attr-defined]
 
 from cpkit import __version__
-from cpkit.cli.options import OutputOption, echo, examples, new_app
+from cpkit.cli.command import examples, new_app
+from cpkit.cli.console import echo
+from cpkit.cli.options import OutputOption
 
 completion_app = new_app()
 

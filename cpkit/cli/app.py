@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from cpkit import __version__, compat
-from cpkit.cli.options import echo
+from cpkit.cli.console import echo
 from cpkit.errors import CpkitError, Exit, without_secrets
 
 # Commands by task. Each has the module in this package that defines `<command>_app`, and its line in `cpkit --help`.

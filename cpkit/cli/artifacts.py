@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from cpkit.cli.options import OutputFormat, OutputOption, echo, examples, new_app, print_json, print_result, run_view
+from cpkit.cli.command import examples, new_app
+from cpkit.cli.console import OutputFormat, echo, print_json, print_result, run_view
+from cpkit.cli.options import OutputOption
 from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:

@@ -23,21 +23,9 @@ from cpkit.cli.backup_options import (
     store_location_of,
     trust_of,
 )
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    DryRunOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
+from cpkit.cli.options import AskBecomePassOption, DryRunOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import CpkitError, Exit, UsageError
 
 if TYPE_CHECKING:

@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cpkit.cli import complete
-from cpkit.cli.options import (
-    echo,
-    read_secret,
-)
+from cpkit.cli.console import echo, read_secret
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:

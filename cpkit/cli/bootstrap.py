@@ -6,6 +6,8 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_by_name, confirm_with, echo, print_result, run_view
 from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
@@ -16,14 +18,6 @@ from cpkit.cli.options import (
     MergeOption,
     OutputOption,
     YesOption,
-    confirm_by_name,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-    run_view,
     split_names,
 )
 

@@ -5,22 +5,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import OutputFormat, confirm_with, echo, print_result, run_view
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
     DryRunOption,
     InventoryOption,
     MergeOption,
-    OutputFormat,
     OutputOption,
     YesOption,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import Exit, UsageError, require_known

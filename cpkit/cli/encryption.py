@@ -5,21 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from cpkit.cli.backup_options import RecipientOption, StoreOption
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    DryRunOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
+from cpkit.cli.options import AskBecomePassOption, DryRunOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import Exit
 
 if TYPE_CHECKING:

@@ -7,6 +7,8 @@ import typer
 
 from cpkit.cli import complete
 from cpkit.cli.backup_options import IdentityOption, LostOption, PassphraseFileOption, StoreOption, store_location_of
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_by_name, confirm_on_terminal, confirm_with, print_json, print_result, run_view
 from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
@@ -15,15 +17,6 @@ from cpkit.cli.options import (
     InventoryOption,
     OutputOption,
     YesOption,
-    confirm_by_name,
-    confirm_on_terminal,
-    confirm_with,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import Exit, UsageError, require_known

@@ -7,18 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from cpkit.cli import complete
-from cpkit.cli.options import (
-    AllowDegradedOption,
-    AskBecomePassOption,
-    InventoryOption,
-    OutputOption,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    split_names,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import echo, print_json
+from cpkit.cli.options import AllowDegradedOption, AskBecomePassOption, InventoryOption, OutputOption, split_names
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:

@@ -5,19 +5,9 @@ from typing import Annotated
 
 import typer
 
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    InventoryOption,
-    OutputOption,
-    echo,
-    examples,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
-    sudo_password,
-    warn_ignored_hosts,
-)
+from cpkit.cli.command import examples, new_app, warn_ignored_hosts
+from cpkit.cli.console import echo, print_json, print_result, run_view, sudo_password
+from cpkit.cli.options import AskBecomePassOption, InventoryOption, OutputOption
 from cpkit.errors import UsageError
 
 inventory_app = new_app()

@@ -4,17 +4,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    InventoryOption,
-    KubeconfigOption,
-    MergeOption,
-    OutputOption,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import print_result
+from cpkit.cli.options import AskBecomePassOption, InventoryOption, KubeconfigOption, MergeOption, OutputOption
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:

@@ -8,18 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cpkit.cli.options import (
-    OutputFormat,
-    OutputOption,
-    YesOption,
-    confirm_on_terminal,
-    echo,
-    examples,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
-)
+from cpkit.cli.command import examples, new_app
+from cpkit.cli.console import OutputFormat, confirm_on_terminal, echo, print_json, print_result, run_view
+from cpkit.cli.options import OutputOption, YesOption
 from cpkit.errors import CpkitError, UsageError
 
 if TYPE_CHECKING:

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cpkit.cli import complete
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import OutputFormat, confirm_with, print_result, run_view
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
@@ -13,15 +15,8 @@ from cpkit.cli.options import (
     DryRunOption,
     IgnoreOption,
     InventoryOption,
-    OutputFormat,
     OutputOption,
     YesOption,
-    confirm_with,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import UsageError

@@ -6,22 +6,9 @@ from typing import Annotated
 
 import typer
 
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    ConfirmOption,
-    InventoryOption,
-    OutputFormat,
-    OutputOption,
-    YesOption,
-    confirm_by_name,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-    run_view,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import OutputFormat, confirm_by_name, confirm_with, echo, print_result, run_view
+from cpkit.cli.options import AskBecomePassOption, ConfirmOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import UsageError
 
 operator_app = new_app(

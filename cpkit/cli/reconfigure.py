@@ -4,6 +4,8 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_with, print_json, print_result, run_view
 from cpkit.cli.options import (
     AllowDegradedOption,
     AskBecomePassOption,
@@ -11,13 +13,6 @@ from cpkit.cli.options import (
     InventoryOption,
     OutputOption,
     YesOption,
-    confirm_with,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import Exit

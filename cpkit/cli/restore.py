@@ -17,6 +17,8 @@ from cpkit.cli.backup_options import (
     store_location_of,
     trust_of,
 )
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_by_name, print_result, run_view
 from cpkit.cli.options import (
     AskBecomePassOption,
     ConfirmOption,
@@ -24,12 +26,6 @@ from cpkit.cli.options import (
     IgnoreOption,
     InventoryOption,
     OutputOption,
-    confirm_by_name,
-    examples,
-    load_cluster,
-    new_app,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import CpkitError

@@ -5,20 +5,9 @@ from typing import Annotated
 
 import typer
 
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    confirm_with,
-    echo,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
-)
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
+from cpkit.cli.options import AskBecomePassOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import UsageError
 
 runs_app = new_app(

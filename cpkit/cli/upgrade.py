@@ -5,21 +5,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli.command import examples, load_cluster, new_app
+from cpkit.cli.console import OutputFormat, confirm_with, print_json, print_result, run_view
 from cpkit.cli.options import (
     AskBecomePassOption,
     DrainTimeoutOption,
     DryRunOption,
     InventoryOption,
-    OutputFormat,
     OutputOption,
     YesOption,
-    confirm_with,
-    examples,
-    load_cluster,
-    new_app,
-    print_json,
-    print_result,
-    run_view,
     split_names,
 )
 from cpkit.errors import Exit

@@ -16,7 +16,7 @@ from typer import Context
 from typer.main import get_command
 
 from cpkit.cli.app import COMMAND_GROUPS, COMMANDS, app
-from cpkit.cli.options import confirm_by_name, confirm_with, run_view
+from cpkit.cli.console import confirm_by_name, confirm_with, run_view
 from cpkit.errors import Exit, Refused
 from cpkit.paths import ansible_root
 from tests.contract.cli import invoke
@@ -111,8 +111,9 @@ def test_a_small_change_asks_on_a_terminal_and_nowhere_else(words: str, folder: 
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """A folder with the example inventory, whose ssh connects nowhere."""
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory with the example inventory, whose ssh connects nowhere."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     shutil.copytree(ansible_root() / "inventories", tmp_path / "inventories")
     with (tmp_path / "inventories/example/group_vars/all.yml").open("a") as file:
         file.write("ansible_ssh_common_args: -o ProxyCommand=false\n")
