@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from cpkit.layout.model import COMPONENTS, KUBERNETES, Group, Layout, Upgrade
 from cpkit.layout.paths import PKI
-from cpkit.layout.remedies import ExternalEtcdRemedies, KubeadmRemedies
+from cpkit.layout.remedies import MANUAL_CA_ROTATION, ExternalEtcdRemedies, KubeadmRemedies
 
 TASKS = "https://kubernetes.io/docs/tasks/administer-cluster"
 CONTROL_PLANE = Group(
@@ -56,7 +56,7 @@ KUBEADM = Layout(
         "reconfigure": f"{TASKS}/kubeadm/kubeadm-reconfigure/",
         "reset": "kubeadm reset, on each node",
         "rollback": "restore a backup manually, as described in docs/backup.md",
-        "rotate-ca": KubeadmRemedies().replace_ca(),
+        "rotate-ca": f"rotate the CAs manually: {MANUAL_CA_ROTATION}",
         "rotate-encryption-key": f"{TASKS}/encrypt-data/#rotating-a-decryption-key",
     },
     why_unsupported="this command supports only cpkit-managed clusters",

@@ -60,6 +60,7 @@ MOVE_DUPLICATE = (
     f"Move the file out of {MANIFESTS}: the kubelet runs every file there whose name does not start\n"
     "  with a dot. If it is the component's only manifest, rename it to COMPONENT.yaml instead."
 )
+MANUAL_CA_ROTATION = "https://kubernetes.io/docs/tasks/tls/manual-rotation-of-ca-certificates/"
 ETCDCTL = (
     f"etcdctl --cacert {PKI}/etcd/ca.crt --cert {PKI}/etcd/healthcheck-client.crt "
     f"--key {PKI}/etcd/healthcheck-client.key"
@@ -107,7 +108,7 @@ class KubeadmRemedies(Remedies):
         )
 
     def replace_ca(self) -> str:
-        return "kubeadm cannot rotate CAs: https://kubernetes.io/docs/tasks/tls/manual-rotation-of-ca-certificates/"
+        return f"kubeadm cannot rotate CAs: {MANUAL_CA_ROTATION}"
 
     def add(self, node: str) -> str:
         return f"on {node}, kubeadm reset, and then kubeadm join --control-plane"
