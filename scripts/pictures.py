@@ -1,6 +1,6 @@
-"""Draw the health page of the README, from a reading of a real cluster that had lost a node.
+"""Draw the README's picture of `cpkit health`, from a snapshot of a real cluster with one node down.
 
-Given a page of `cpkit runs report`, also take the timeline of docs/runbooks/upgrade.md from it.
+Given an HTML page from `cpkit runs report`, also extract its timeline for docs/runbooks/upgrade.md.
 """
 
 import io
@@ -19,7 +19,7 @@ PICTURE = Path(__file__).parents[1] / "docs" / "health.svg"
 
 
 def draw() -> str:
-    """The page as SVG, which loads no font from elsewhere."""
+    """Return the health page as an SVG that loads no external font."""
     snapshot = captured("one_off")
     terminal = Terminal(record=True, width=120, file=io.StringIO(), force_terminal=True, color_system="truecolor")
     terminal.print(health_page(snapshot, judge(snapshot)))
@@ -28,10 +28,10 @@ def draw() -> str:
 
 
 def timeline(page: str) -> str:
-    """A report's drawing as a file of its own, in the light colours, as not every viewer knows variables."""
-    colours = dict(reversed(re.findall(r"(--\w+): (#\w+)", page)))
+    """Return a report's timeline as a standalone SVG. It uses the light colors, as some viewers lack CSS variables."""
+    colors = dict(reversed(re.findall(r"(--\w+): (#\w+)", page)))
     rules = page[page.index("svg text {") : page.index(".legend {")]
-    style = re.sub(r"var\((--\w+)\)", lambda found: colours[found[1]], rules)
+    style = re.sub(r"var\((--\w+)\)", lambda match: colors[match[1]], rules)
     opening, _, drawing = page.partition("<svg ")[2].partition("</svg>")[0].partition(">")
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {opening} font-family="sans-serif" font-size="12">'
     head += '<rect width="100%" height="100%" fill="#fff"/>'

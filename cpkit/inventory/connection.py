@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from cpkit.inventory.hosts import Host, Problem
 
 _ARGUMENTS = ("ansible_ssh_args", "ansible_ssh_common_args", "ansible_ssh_extra_args")
-_WITH_VALUE = "BbcDEeFIiJLlmOoPpQRSWw"  # the flags of ssh that take one
-_CONNECTING = "46AaCKkqvXxYBbcFIiJlmop"  # the flags that say how to connect, not what to do then
+_WITH_VALUE = "BbcDEeFIiJLlmOoPpQRSWw"  # ssh flags that take a value
+_CONNECTING = "46AaCKkqvXxYBbcFIiJlmop"  # ssh flags that affect the connection, not the session
 _OPTION = re.compile(r'(?s)[\s="]*(\w*)[\s="]*(.*)')  # ssh accepts any of these around a keyword
 
 _SESSION = "cpkit sets up its own SSH sessions"
-_FORWARDING = "cpkit's connections forward no ports"
+_FORWARDING = "cpkit does not forward ports"
 _SHARING = "cpkit manages its own shared connections"
 _TERMINAL = "a terminal would turn off pipelining"
 _HOST_KEYS = "host keys are always checked against known_hosts"
@@ -45,7 +45,7 @@ FORCED = {
 
 
 def override_settings(host: Host) -> None:
-    """Give the variables that cpkit overrides the values that it uses."""
+    """Replace the values of the variables in FORCED, with a warning."""
     for name, (used, spellings, reason) in FORCED.items():
         if host.written.get(name) is not None and str(host.values.get(name)).lower() not in spellings:
             host.warn(name, f"{name} is ignored: {reason}")
@@ -53,7 +53,7 @@ def override_settings(host: Host) -> None:
 
 
 def ssh_options(host: Host, problems: list[Problem]) -> tuple[str, tuple[str, ...]]:
-    """The jump hosts, and all other options of ssh: cpkit and Ansible get the same, after those that cpkit needs."""
+    """Return a host's jump hosts and other ssh options. Both cpkit and Ansible add them after cpkit's own."""
     jump, options = "", list[str]()
     for variable in _ARGUMENTS:
         try:
@@ -74,7 +74,7 @@ def ssh_options(host: Host, problems: list[Problem]) -> tuple[str, tuple[str, ..
 
 
 def _reason_to_drop(flag: str, keyword: str, value: str) -> str:
-    """Why cpkit cannot honor an option; empty if it can."""
+    """Return why cpkit cannot honor an option; empty if it can."""
     if flag[1] not in _CONNECTING:
         return _FLAG_REASONS.get(flag[1], _SESSION)
     if keyword == "userknownhostsfile" and value in {"/dev/null", "none"}:
@@ -91,14 +91,14 @@ def _words(arguments: str) -> list[str]:
 
 
 def _flags(words: list[str]) -> Iterator[tuple[str, str]]:
-    """Each flag with its value, however they are combined: `-tt`, `-CL 80:a:80`, `-oPort=2`.
+    """Yield each flag with its value, however they are combined: `-tt`, `-CL 80:a:80`, `-oPort=2`.
 
-    A path with a space needs no quotes: no word can be anything else, as the host follows later.
+    A path with a space needs no quotes. The arguments include no host, so an extra word must belong to the value.
     """
     while words:
         word = words.pop(0)
         if not word.startswith("-"):
-            raise ValueError(f"has more than options of ssh: {word!r}")
+            raise ValueError(f"contains {word!r}, which is not an ssh option")
         if word.startswith("--"):
             yield word.partition("=")[0], ""
             continue
@@ -116,6 +116,6 @@ def _flags(words: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _quote_paths(option: re.Match[str]) -> str:
-    """Quote files of known hosts for ssh."""
+    """Quote the paths of known_hosts files for ssh."""
     paths = _words(option[2]) if '"' in option[2] else re.split(r"\s+(?=[/~])", option[2].strip())
     return option[1] + " ".join(f'"{path}"' if " " in path else path for path in paths)

@@ -1,4 +1,4 @@
-"""Add and remove nodes in an inventory, and set versions; everything else in the files stays as it is."""
+"""Edit the hosts and variables of an inventory, and preserve everything else in its files."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,17 +21,17 @@ _ONLY_ADDRESS = re.compile(r"(\s*[^:]+:\s*\{\s*ansible_host:\s*)[0-9.]+(\s*\}.*\
 
 
 def read_text(path: Path) -> str:
-    """A file with the line ends that it has."""
+    """Read a file without translating its line endings."""
     return path.read_bytes().decode()
 
 
 def newline(text: str) -> str:
-    """How a text ends its lines."""
+    """Return the line ending that a text uses."""
     return "\r\n" if "\r\n" in text else "\n"
 
 
 def write_versions(hosts: Path, wanted: Mapping[str, str]) -> Path | None:
-    """Set variables in group_vars/all.yml; return None, with the file unchanged, where that does not set them."""
+    """Set versions in group_vars/all.yml. If that has no effect, restore the file and return None."""
     path = hosts.parent / "group_vars" / "all.yml"
     if not path.is_file():
         return None
@@ -39,10 +39,10 @@ def write_versions(hosts: Path, wanted: Mapping[str, str]) -> Path | None:
     text = before.replace("\r\n", "\n")
     for name, value in wanted.items():
         line = re.compile(rf"^{name}: *([\"']?)(?:auto|[0-9.]*)\1(?P<comment> *(#.*)?)$", re.MULTILINE)
-        found = line.search(text)
-        quote = found[1] if found and found[1] else "" if value.count(".") > 1 else '"'  # bare, 1.36 is a number
+        match = line.search(text)
+        quote = match[1] if match and match[1] else "" if value.count(".") > 1 else '"'  # unquoted 1.36 is a number
         new = f"{name}: {quote}{value}{quote}"
-        text = line.sub(rf"{new}\g<comment>", text) if found else f"{text.rstrip()}\n{new}\n"
+        text = line.sub(rf"{new}\g<comment>", text) if match else f"{text.rstrip()}\n{new}\n"
     replace_file(path, text.replace("\n", newline(before)))
     with suppress(CpkitError):
         spec = load_inventory(hosts).spec
@@ -53,7 +53,7 @@ def write_versions(hosts: Path, wanted: Mapping[str, str]) -> Path | None:
 
 
 def write_signer(hosts: Path, key: str) -> Path | None:
-    """Name a key in backup_signers, in group_vars/all.yml; None where that would not be read."""
+    """Set backup_signers in group_vars/all.yml. If that has no effect, restore the file and return None."""
     path = hosts.parent / "group_vars" / "all.yml"
     if not path.is_file():
         return None
@@ -85,22 +85,22 @@ def _indent(line: str) -> str:
 
 
 def _empty_group(lines: Sequence[str], group: Role) -> int:
-    """The line of `hosts: {}` in a group; 0 if it has hosts."""
+    """Return the index of a group's line `hosts: {}`, or 0 if the group has hosts."""
     begin = next((number for number, line in enumerate(lines) if line.strip() == f"{group}:"), -1)
     return begin + 1 if begin >= 0 and lines[begin + 1 : begin + 2] and lines[begin + 1].strip() == "hosts: {}" else 0
 
 
 def with_address(hosts: Path, name: str, address: str, group: Role = "control_plane") -> tuple[str, Cluster]:
-    """Return the text of a hosts file with another address of a node, and the cluster that it describes."""
+    """Return the text of a hosts file with a node's new address, and the cluster that it describes."""
     lines = read_text(hosts).splitlines()
     span = _host_lines(hosts, name, group=group)[name]
-    found = _ONLY_ADDRESS.fullmatch(lines[span.start])
-    if not found or len(span) > 1:
+    match = _ONLY_ADDRESS.fullmatch(lines[span.start])
+    if not match or len(span) > 1:
         raise UsageError(
-            f"{name} has more variables than its address in {hosts}; cpkit changes no such line",
-            hint=f"Write the new address there, then: cpkit node replace {name}",
+            f"cpkit cannot edit {name} in {hosts}, because it has variables other than its address",
+            hint=f"Set the new address there, then run: cpkit node replace {name}",
         )
-    lines[span.start] = f"{found[1]}{literal(address)}{found[2]}"
+    lines[span.start] = f"{match[1]}{literal(address)}{match[2]}"
     return _checked(hosts, lines)
 
 
@@ -108,15 +108,15 @@ def without_nodes(hosts: Path, names: frozenset[str], group: Role = "control_pla
     """Return the text of a hosts file without some of its nodes."""
     lines = read_text(hosts).splitlines()
     spans = _host_lines(hosts, *names, group=group)
-    gone = {line for name in names for line in spans[name]}
-    if names and names == spans.keys():  # a group without hosts says so
-        above = next(number for number in range(min(gone) - 1, -1, -1) if lines[number].strip().startswith("hosts:"))
+    removed = {line for name in names for line in spans[name]}
+    if names and names == spans.keys():  # the group becomes empty
+        above = next(number for number in range(min(removed) - 1, -1, -1) if lines[number].strip().startswith("hosts:"))
         lines[above] = lines[above].replace("hosts:", "hosts: {}", 1)
-    return _checked(hosts, [line for number, line in enumerate(lines) if number not in gone])[0]
+    return _checked(hosts, [line for number, line in enumerate(lines) if number not in removed])[0]
 
 
 def write_hosts(hosts: Path, text: str) -> Cluster:
-    """Replace a hosts file, whole or not at all."""
+    """Replace a hosts file atomically, and return the cluster that it describes."""
     replace_file(hosts, text)
     return load_inventory(hosts)
 
@@ -132,29 +132,29 @@ def _checked(hosts: Path, lines: list[str]) -> tuple[str, Cluster]:
 
 
 def _host_lines(hosts: Path, *names: str, group: Role = "control_plane", below: bool = True) -> dict[str, range]:
-    """Find the lines of each host of a group, or of groups below it; UsageError unless each has lines of its own."""
+    """Find the lines of each host in a group or its child groups. Raise UsageError if hosts share a line."""
     text = read_text(hosts)
     lines = text.splitlines()
     spans = {}
     with suppress(YAMLError, LookupError, TypeError, AttributeError):
-        for found in _hosts_of(YAML().load(text), group, below=below):
-            for name in () if found.fa.flow_style() else found:
-                start, column = found.lc.key(name)
+        for mapping in _hosts_of(YAML().load(text), group, below=below):
+            for name in () if mapping.fa.flow_style() else mapping:
+                start, column = mapping.lc.key(name)
                 stop = start + 1
                 while stop < len(lines) and lines[stop][: column + 1].isspace():
                     stop += 1
                 spans[name] = range(start, stop)
     if not spans or set(names) - set(spans):
         raise UsageError(
-            f"cpkit cannot change the hosts of {group} in {hosts}: they are not written one a line"
+            f"cpkit cannot edit the group {group} in {hosts}: its hosts are not listed one per line"
             + ("" if below else " directly below it"),
-            hint=f"Write each as `NAME: {{ansible_host: ADDRESS}}` below `{group}:` and `hosts:`.",
+            hint=f"Write each host as `NAME: {{ansible_host: ADDRESS}}` below `{group}:` and `hosts:`.",
         )
     return spans
 
 
 def _hosts_of(groups: Any, group: str, *, below: bool, inside: bool = False) -> Iterator[Any]:
-    """The hosts of a group, wherever the file has it, and with `below` those of the groups below it."""
+    """Yield the `hosts` mappings of a group, anywhere in the file. `below` includes its child groups."""
     for name, body in groups.items():
         if body:
             ours = name == group or (below and inside)

@@ -16,10 +16,10 @@ from cpkit.inventory.spec import (
     annotations_of,
 )
 
-# Pydantic's own texts speak of Python.
+# Pydantic's own messages use Python's terms.
 _BOOLEAN, _NUMBER = "must be true or false", "must be a whole number"
 _TEXTS = {
-    "string_type": "must be text; write it in quotes",
+    "string_type": "must be a string; put it in quotes",
     "bool_type": _BOOLEAN,
     "bool_parsing": _BOOLEAN,
     "int_type": _NUMBER,
@@ -34,47 +34,49 @@ def did_you_mean(word: str, known: Iterable[str], *, otherwise: str = "") -> str
 
 
 def explain(error: ValidationError, where: Callable[..., Place], problems: list[Problem]) -> None:
-    """Turn pydantic's complaints into problems with a place."""
+    """Add a problem, with its place, for each of pydantic's errors."""
     for item in error.errors(include_url=False):
-        if not item["loc"]:  # several variables contradict each other, and the message names them
+        if not item["loc"]:  # a conflict between variables, which the message lists
             message = item["msg"].removeprefix("Value error, ")
             named = next((word for word in message.split() if word in item["input"]), "")
             problems.append(Problem(where(named), message))
             continue
         route = [part for part in item["loc"] if part != "[key]"]
         text = _describe(route, item["type"], item["msg"].removeprefix("Value error, "), item["input"])
-        if route[0] == LOGINS and route[2:] and route[2] not in {"username", "password"}:  # a part of the password
+        if (
+            route[0] == LOGINS and route[2:] and route[2] not in {"username", "password"}
+        ):  # this key is part of the password
             route, text = route[:2], "must have only a username and a password; put the password in quotes"
         name = ".".join(map(_key_name, route))
         problems.append(Problem(where(*route), f"{name}: {text}" if text.startswith("'") else f"{name} {text}"))
 
 
 def _key_name(key: str | int) -> str:
-    """A key without a value or credentials that were written into it."""
+    """Return a key without any value or credentials that were written into it by mistake."""
     return str(key).partition("=")[0].rpartition("@")[2]
 
 
 def _describe(route: list[str | int], kind: str, message: str, value: object) -> str:
-    """Say what is wrong with a value; it is shown only where none can be a secret."""
+    """Describe what is wrong with a value. The value is included only where it cannot be a secret."""
     name = str(route[0])
     if value is None:
-        return "has no value; write one, or remove the line"
+        return "has no value; set one, or remove the line"
     if kind in _TEXTS:
         return _TEXTS[kind]
     match kind:
         case "missing":
             return f"is missing: {ClusterSpec.model_fields[name].description}"
         case "extra_forbidden":
-            return f"is unknown: a group holds {', '.join(HostGroup.model_fields)}"
+            return f"is unknown; a group can have only {', '.join(HostGroup.model_fields)}"
         case "tuple_type":
-            return f"must be a list, as {_example(name, [value] if isinstance(value, str) else None)}"
+            return f"must be a list, for example {_example(name, [value] if isinstance(value, str) else None)}"
         case "dict_type" | "model_type" | "model_attributes_type":
-            return f"must be a mapping, as {_mapping(route, value)}"
+            return f"must be a mapping, for example {_mapping(route, value)}"
         case "literal_error":
             choices = re.findall(r"'([^']+)'", message)
             return f"{value!r} is not one of {', '.join(choices)}{did_you_mean(str(value), choices)}"
         case "ip_v4_network":
-            return f"{value!r} is not an IPv4 network, for example 10.96.0.0/12 (with no bits set after the prefix)"
+            return f"{value!r} is not an IPv4 network, for example 10.96.0.0/12 (without host bits)"
         case "value_error":
             return message
     hints = annotations_of(name, Hint)
@@ -82,7 +84,7 @@ def _describe(route: list[str | int], kind: str, message: str, value: object) ->
 
 
 def _mapping(route: list[str | int], value: object) -> str:
-    """How to write a mapping in the place of a value."""
+    """Return an example of the mapping that is expected instead of a value."""
     if route[0] in ClusterSpec.model_fields:
         return _example(str(route[0]))
     if "hosts" not in route:
@@ -94,7 +96,7 @@ def _mapping(route: list[str | int], value: object) -> str:
 
 
 def _example(name: str, instead: object = None) -> str:
-    """A variable's example, as YAML has it on one line."""
+    """Return a variable's example as one line of YAML."""
     example = instead or next(iter(ClusterSpec.model_fields[name].examples or ()), None)
     text = json.dumps(example, ensure_ascii=False)
-    return text.replace('"', "") if isinstance(example, list) else text  # in flags, a number needs its quotes
+    return text.replace('"', "") if isinstance(example, list) else text  # numbers in flags must stay quoted

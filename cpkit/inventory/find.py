@@ -11,48 +11,49 @@ HOSTS_FILES = ("hosts.yml", "hosts.yaml")
 
 
 def find_hosts_file(named: str | Path) -> Path:
-    """Return the absolute path of a hosts file, given itself, its directory, or the name of an inventory or lab."""
-    text, labs, ours = str(named), state_dir() / "labs", Path("inventories")
-    here, up = named_inventories()
-    known = [f"Under ./inventories: {', '.join(here)}."] if here else []
-    known += [f"Labs: {', '.join(up)}."] if up else []
-    hint = " ".join([*known, "Write a new one: cpkit init NAME --help"])
+    """Return the absolute path of a hosts file, given its path, its directory, or an inventory or lab name."""
+    text = str(named)
+    local_names, lab_names = named_inventories()
+    known = [f"Under ./inventories: {', '.join(local_names)}."] if local_names else []
+    known += [f"Labs: {', '.join(lab_names)}."] if lab_names else []
+    hint = " ".join([*known, "To create an inventory, see: cpkit init NAME --help"])
     if not text.strip():
-        raise UsageError("no inventory is named", hint=hint)
+        raise UsageError("the inventory name is empty", hint=hint)
     try:
         path = Path(text).expanduser()
         if path.is_file():
             if hint := _conversion(path):
                 raise UsageError(f"cpkit cannot read {path}", hint=hint)
             return path.absolute()
-        places = [path] if "/" in text or text in {".", "..", "~"} else [path, labs / path / "inventory", ours / path]
+        is_path = "/" in text or text in {".", "..", "~"}
+        places = [path] if is_path else [path, state_dir() / "labs" / path / "inventory", "inventories" / path]
         for file in (place / name for place in places for name in HOSTS_FILES):
             if file.is_file():
                 return file.absolute()
-        there = next((place for place in places if place.is_dir()), None)
-        hint = (there and _other_file(there)) or hint
+        directory = next((place for place in places if place.is_dir()), None)
+        hint = (directory and _other_file(directory)) or hint
     except (OSError, RuntimeError, ValueError) as error:
-        raise UsageError(f"the inventory {text!r} cannot be read: {error}") from error
-    if not there:
-        raise UsageError(f"there is no inventory {text!r}", hint=hint)
-    raise UsageError(f"{there} holds no hosts.yml", hint=hint)
+        raise UsageError(f"cannot read the inventory {text!r}: {error}") from error
+    if not directory:
+        raise UsageError(f"cannot find the inventory {text!r}", hint=hint)
+    raise UsageError(f"{directory} contains no hosts.yml", hint=hint)
 
 
-def _other_file(folder: Path) -> str:
-    """What to do with an inventory that has another name or format; empty if a folder has none."""
-    for file in sorted(folder.iterdir()):
+def _other_file(directory: Path) -> str:
+    """Return a hint if a directory has an inventory with another name or format."""
+    for file in sorted(directory.iterdir()):
         if file.is_file() and (file.stem in {"hosts", "inventory"} or file.suffix == ".ini"):
-            return _conversion(file) or f"Name the file: -i {shlex.quote(str(file))}"
+            return _conversion(file) or f"Pass the file itself: -i {shlex.quote(str(file))}"
     return ""
 
 
 def _conversion(file: Path) -> str:
-    """How to save an inventory as YAML that is a program or in Ansible's INI format; empty for any other file."""
+    """Return a hint for converting an INI or dynamic inventory to YAML; empty for any other file."""
     beginning = file.read_bytes()[:65536]
     program = beginning.startswith((b"#!", b"\x7fELF"))
     if not program and file.suffix != ".ini" and not re.search(rb"^\[[\w.:-]+\]\s*$", beginning, re.MULTILINE):
         return ""
-    # Without --export, variables of group_vars are written to each host, and later changes there mean nothing.
+    # Without --export, group_vars are copied to each host, and later changes to them have no effect.
     words = ["-i", str(file), "--list", "--yaml", "--export", "--output", str(file.with_name(HOSTS_FILES[0]))]
-    what = "runs no dynamic inventory. Save what it finds" if program else f"reads YAML. Convert {file.name}"
-    return f"cpkit {what}: {shlex.join(['ansible-inventory', *words])}"
+    advice = "does not run dynamic inventories. Save its output" if program else f"reads only YAML. Convert {file.name}"
+    return f"cpkit {advice}: {shlex.join(['ansible-inventory', *words])}"

@@ -9,7 +9,7 @@ from cpkit.inventory.spec import ConnectionSpec, Role
 
 @dataclass(frozen=True, order=True)
 class Place:
-    """A line of a file; line 0 is the file as a whole."""
+    """A line in a file. Line 0 means the whole file."""
 
     file: Path
     line: int = 0
@@ -32,7 +32,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Host:
-    """A host with its variables: as written, with their places, and with templates resolved."""
+    """A host and its variables: `written` as Ansible loaded them, and `values` with templates evaluated."""
 
     name: str
     role: Role
@@ -50,12 +50,12 @@ class Host:
 
     @property
     def connection(self) -> dict[str, Any]:
-        """What is set of the variables that say how to reach it."""
+        """The connection variables that are set."""
         return {name: self.values[name] for name in ConnectionSpec.model_fields if self.values.get(name) is not None}
 
 
 def origin(value: object) -> Place | None:
-    """Return where Ansible's loader read a value."""
+    """Return the file and line from which Ansible loaded a value."""
     from ansible._internal._datatag._tags import Origin
 
     tag = value if isinstance(value, Origin) else Origin.get_tag(value)
@@ -63,15 +63,15 @@ def origin(value: object) -> Place | None:
 
 
 def locate(value: Any, place: Place, *route: str | int) -> Place:
-    """Return where the value is written that a route of keys and indexes leads to, or the nearest one around it."""
+    """Follow a route of keys and indexes, and return the place of that value or of its closest parent."""
     for part in route:
-        if isinstance(value, dict):  # true, false and null carry no line, but their keys do
+        if isinstance(value, dict):  # true, false, and null have no line number, but their keys do
             place = next((line for key in value if key == part and (line := origin(key))), place)
         try:
             value = value[part]
         except (LookupError, TypeError):
             break
         line = origin(value)
-        if line and not (isinstance(value, dict | list) and line.file == place.file):  # they begin a line further on
+        if line and not (isinstance(value, dict | list) and line.file == place.file):  # it starts below its key
             place = line
     return place

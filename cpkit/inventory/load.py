@@ -1,4 +1,4 @@
-"""Load an inventory with Ansible's own loader; errors name file and line."""
+"""Load and validate an inventory. Errors include the file and line."""
 
 import sys
 from collections.abc import Iterable, Mapping
@@ -19,11 +19,11 @@ from cpkit.inventory.spec import PASSWORDS, ROLES
 from cpkit.inventory.validators import parse_endpoint
 from cpkit.inventory.vault import vault_ids
 
-_ANSIBLE = Lock()  # its plugin loaders are not thread-safe, and gates are answered in threads
+_ANSIBLE = Lock()  # Ansible's plugin loaders are not thread-safe, and gates run in threads
 
 
 class InvalidInventory(UsageError):
-    """An inventory cannot be used; nothing was touched."""
+    """An inventory is invalid. No host was contacted."""
 
     def __init__(self, source: Path, problems: Iterable[Problem]) -> None:
         self.problems = tuple(sorted(set(problems)))
@@ -31,34 +31,34 @@ class InvalidInventory(UsageError):
         lines = "".join(f"\n  {problem}" for problem in self.problems)
         super().__init__(
             f"{count} in the inventory {Place(source)}:{lines}",
-            hint="No machine was contacted. All variables, with their defaults: cpkit schema",
+            hint="No host was contacted. To list all variables and their defaults, run: cpkit schema",
         )
 
 
 @dataclass(frozen=True)
 class Inventory:
-    """A cluster, and where its inventory says so."""
+    """A cluster, with the places in the inventory that define it."""
 
     cluster: Cluster
     hosts: tuple[Host, ...]
-    places: Mapping[str, Place]  # of the variables of the cluster that are set
-    secrets: frozenset[str] = field(repr=False)  # what was encrypted with ansible-vault
+    places: Mapping[str, Place]  # where each cluster variable is set
+    secrets: frozenset[str] = field(repr=False)  # decrypted Ansible Vault values
     warnings: tuple[Problem, ...] = ()
 
     @property
     def machines(self) -> list[tuple[Host, Node]]:
-        """Every machine, control plane first, as it is written and as cpkit uses it."""
+        """All hosts, control plane first, each as written and as validated."""
         hosts = {host.name: host for host in self.hosts}
         return [(hosts[node.name], node) for node in self.cluster.nodes]
 
 
 def load_inventory(path_or_name: str | Path) -> Cluster:
-    """Read and check an inventory; InvalidInventory lists every problem with its file and line."""
+    """Read and validate an inventory. InvalidInventory lists every problem with its file and line."""
     return read_inventory(path_or_name).cluster
 
 
 def read_inventory(path_or_name: str | Path) -> Inventory:
-    """Read and check an inventory, print its warnings, and keep where each value comes from."""
+    """Read and validate an inventory, print its warnings, and keep the origin of each value."""
     inventory = read_quietly(path_or_name)
     for warning in inventory.warnings:
         _print_once(warning)
@@ -71,7 +71,7 @@ def _print_once(warning: Problem) -> None:
 
 
 def read_quietly(path_or_name: str | Path) -> Inventory:
-    """Read and check an inventory without printing its warnings."""
+    """Read and validate an inventory without printing its warnings."""
     path = find_hosts_file(path_or_name)
     problems: list[Problem] = []
     secrets: set[str] = set()
@@ -87,7 +87,7 @@ def read_quietly(path_or_name: str | Path) -> Inventory:
         hosts, left_out = read_hosts(path, problems, secrets)
     require_valid()
     check_hosts(path, hosts, left_out, problems)
-    if not any(host.role == "control_plane" for host in hosts):  # nothing else can be said of such a cluster
+    if not any(host.role == "control_plane" for host in hosts):  # the other checks need a control plane
         require_valid()
     nodes = [node for host in hosts if (node := build_node(host, problems))]
     check_unique(nodes, hosts, problems)
@@ -105,7 +105,7 @@ def read_quietly(path_or_name: str | Path) -> Inventory:
         left_out=tuple(left_out),
         vault_ids=vault_ids() if secrets else (),
     )
-    if spec.layout.managed:  # of a cluster that another tool has made, the addresses are what they are
+    if spec.layout.managed:  # an adopted cluster's addresses cannot be chosen
         check_addresses(cluster, hosts[0].where, problems)
     require_valid()
     warnings = redacted(warning for host in hosts for warning in host.warnings)
@@ -114,24 +114,24 @@ def read_quietly(path_or_name: str | Path) -> Inventory:
 
 @cache
 def read_once(hosts_file: str) -> Inventory:
-    """Read an inventory for Ansible, which asks for every host and task."""
+    """Read an inventory for the vars plugin, which Ansible calls for every host and task."""
     return read_inventory(hosts_file)
 
 
 @cache
 def role_variables(hosts_file: str) -> dict[str, dict[str, Any]]:
-    """What a playbook's roles get for each host: every value as it was validated, but no password."""
+    """Return the validated variables that roles receive for each host, without the sudo password."""
     inventory = read_once(hosts_file)
     spec = inventory.cluster.spec.model_dump(mode="json")
-    found = {}
+    variables = {}
     for host, node in inventory.machines:
         connection = {name: value for name, value in host.connection.items() if name not in PASSWORDS}
-        found[host.name] = spec | connection | {"node_address": node.address}
-    return found
+        variables[host.name] = spec | connection | {"node_address": node.address}
+    return variables
 
 
 def load_draft(path: Path, hint: str) -> Cluster:
-    """Load an inventory that cpkit has written; in one that is not valid, lines mean nothing to the user."""
+    """Load an inventory that cpkit wrote. Errors omit line numbers, because the user never sees the draft."""
     try:
         return read_quietly(path).cluster
     except InvalidInventory as error:
@@ -140,9 +140,9 @@ def load_draft(path: Path, hint: str) -> Cluster:
 
 
 def require_odd_control_plane(count: int) -> None:
-    """Refuse to begin with an even number of control-plane nodes; a running cluster may pass through one."""
+    """Reject an even number of control-plane nodes for a new cluster. A running one may have it temporarily."""
     if count and count % 2 == 0:
         raise UsageError(
-            f"{count} control-plane nodes are no safer than {count - 1}: etcd needs {count // 2 + 1} of them to be up",
-            hint="Use 1, 3, 5 or 7. To grow a running cluster: cpkit node add; to shrink it: cpkit node remove",
+            f"{count} control-plane nodes are no safer than {count - 1}: etcd quorum needs {count // 2 + 1} of them",
+            hint="Use 1, 3, 5, or 7. To resize a running cluster, use cpkit node add or cpkit node remove.",
         )

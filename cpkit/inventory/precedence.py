@@ -14,7 +14,7 @@ _SHOWN_LENGTH = 60  # characters of a value in a warning
 
 
 def overridden(loader: Any, inventory: Any, host: Any) -> dict[str, Any]:
-    """The variables of group_vars/all that lose to the `vars` of one of a host's groups, and to nothing else."""
+    """Return the variables in group_vars/all that are overridden only by the `vars` of a host's groups."""
     from ansible.inventory.helpers import get_group_vars, sort_groups
     from ansible.vars.plugins import get_vars_from_inventory_sources
 
@@ -31,9 +31,9 @@ def overridden(loader: Any, inventory: Any, host: Any) -> dict[str, Any]:
 
 
 def settle(hosts: Sequence[Host], losers: Mapping[str, Host], encrypted: Collection[str]) -> None:
-    """Warn where the precedence decides between two values. `losers` has hosts as they would be if `all` won.
+    """Warn where precedence decides between two values. `losers` has the hosts as they would be if `all` won.
 
-    A cluster-wide variable has one value. If only the groups' `vars` make it differ, group_vars/all stays in effect.
+    A cluster-wide variable must have one value. If only a group's `vars` make it differ, group_vars/all still applies.
     """
     for name in ClusterSpec.model_fields if losers else ():
         concerned = [host for host in hosts if host.role in section_of(name).hosts]
@@ -43,7 +43,7 @@ def settle(hosts: Sequence[Host], losers: Mapping[str, Host], encrypted: Collect
             loser = losers.get(host.name, host)
             if host.values.get(name) != loser.values[name]:
                 text = f"{name} must be the same for all nodes, so a group's vars cannot change it"
-                host.warn(name, f"{text}; the value of group_vars/all is used")
+                host.warn(name, f"{text}; the value in group_vars/all is used")
                 host.written[name], host.values[name] = loser.written[name], loser.values[name]
     for host in hosts:
         if host.name in losers:

@@ -31,8 +31,8 @@ READ = (*ClusterSpec.model_fields, *ConnectionSpec.model_fields)
 
 
 def ansible_settings() -> AbstractContextManager[object]:
-    """Configure Ansible; inside the context, its warnings do not quote the inventory's lines."""
-    # Ansible reads its settings when first imported; those of the playbooks say how variables override each other.
+    """Configure Ansible, and return a context in which its warnings do not quote the inventory."""
+    # Ansible reads its configuration on first import. The playbooks' ansible.cfg defines variable precedence.
     os.environ["ANSIBLE_CONFIG"] = str(ansible_root() / "playbooks" / "ansible.cfg")
     os.environ["ANSIBLE_INVENTORY_UNPARSED_FAILED"] = "true"
     from ansible._internal._errors._error_utils import RedactAnnotatedSourceContext
@@ -42,7 +42,7 @@ def ansible_settings() -> AbstractContextManager[object]:
 
 
 def read_hosts(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[list[Host], dict[str, str]]:
-    """Read the cluster's hosts and their variables as ansible-playbook will, and name other hosts with their group."""
+    """Return the cluster's hosts with the variables that ansible-playbook sees, and the groups of other hosts."""
     from ansible.errors import AnsibleError
     from ansible.inventory.manager import InventoryManager
     from ansible.parsing.dataloader import DataLoader
@@ -50,7 +50,7 @@ def read_hosts(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[
     from ansible.vars.hostvars import HostVars
     from ansible.vars.manager import VariableManager
 
-    host_group_vars.FOUND.clear()  # it remembers for the life of the process which files exist
+    host_group_vars.FOUND.clear()  # Ansible caches which files exist for the life of the process
     host_group_vars.NAK.clear()
     loader = DataLoader()
     loader.reads_for_cpkit = True
@@ -65,9 +65,9 @@ def read_hosts(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[
     try:
         inventory = InventoryManager(loader=loader, sources=[str(path)])
         manager = VariableManager(loader=loader, inventory=inventory)
-        manager.safe_basedir = False  # the working directory's group_vars are not the cluster's
-        manager._extra_vars = {}  # noqa: SLF001 - those of a play that asks the gate are not the cluster's either
-        HostVars(inventory, manager, loader)  # the manager gives them to templates
+        manager.safe_basedir = False  # ignore group_vars in the working directory
+        manager._extra_vars = {}  # noqa: SLF001 - ignore the extra variables of a play that calls the gate
+        HostVars(inventory, manager, loader)  # makes hostvars available to templates
         for role in ROLES:
             for host in inventory.groups[role].get_hosts() if role in inventory.groups else ():
                 written = manager.get_vars(host=host)
@@ -77,10 +77,10 @@ def read_hosts(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[
                     losers[host.name] = Host(host.name, role, hosts[-1].place, written | lost)
                     _resolve(loader, losers[host.name], secrets)
         settle(hosts, losers, secrets)
-        ours = {host.name for host in hosts}
+        cluster_hosts = {host.name for host in hosts}
         for host in inventory.get_hosts():
             groups = [group.name for group in host.get_groups() if group.name != "all"]
-            if host.name not in ours and not any(name.startswith("x_") for name in groups):
+            if host.name not in cluster_hosts and not any(name.startswith("x_") for name in groups):
                 left_out[host.name] = groups[-1] if groups else "all"
     except (AnsibleError, RecursionError) as error:
         problems.append(Problem(Place(path), f"cannot be read: {' '.join(str(error).split())}"))
@@ -88,7 +88,7 @@ def read_hosts(path: Path, problems: list[Problem], secrets: set[str]) -> tuple[
 
 
 def is_reading(loader: Any) -> bool:
-    """Whether Ansible reads an inventory for cpkit, which needs the values as written."""
+    """Whether a loader is reading the inventory for cpkit, which needs the values as written."""
     return hasattr(loader, "reads_for_cpkit")
 
 
@@ -104,7 +104,7 @@ def _load_file(loader: Any, file: Path, problems: list[Problem], secrets: set[st
         problems.append(Problem(Place(file, line), "is not UTF-8; save the file as UTF-8"))
         return {}
     except OSError:
-        pass  # which Ansible explains
+        pass  # Ansible reports it below
     encrypted = any(mark in written for mark in MARKS)
     try:
         if encrypted:
@@ -112,15 +112,15 @@ def _load_file(loader: Any, file: Path, problems: list[Problem], secrets: set[st
         content = loader.load_from_file(str(file), unsafe=True, trusted_as_template=True)  # unsafe: no deep copy
         if encrypted:
             secrets.update(decrypted(content, whole=written.startswith(MARKS)))
-        if content is None or isinstance(content, dict):  # to ask whether it is empty would decrypt a vault
+        if content is None or isinstance(content, dict):  # a truth test would decrypt a vault value
             return content or {}
-        problems.append(Problem(Place(file), "must be a mapping, as `name: value`"))
+        problems.append(Problem(Place(file), "must be a mapping, for example `name: value`"))
     except (AnsibleError, OSError, RecursionError, ValueError) as error:
         place = origin(getattr(error, "obj", None)) or Place(file)
         if encrypted and "vault" in str(error).lower():
             problems += [Problem(place, LOCKED)] if LOCKED not in {problem.text for problem in problems} else []
             return {}
-        # What is quoted may be a password.
+        # Quoted text may be a password.
         reason = re.sub(r"""(?<!key )(['"])..+\1""", "…", " ".join(str(error).split()))
         problems.append(Problem(place, f"cannot be read: {reason}"))
     return {}
@@ -153,7 +153,7 @@ def _resolve(loader: Any, host: Host, secrets: Collection[str]) -> list[Problem]
 
 
 def _unreadable(host: Host, name: str, error: Exception, secrets: Collection[str]) -> str:
-    """Why a variable has no value. Ansible's own message quotes parts of the template, which may be a password."""
+    """Explain why a variable cannot be evaluated. Ansible's own message may quote part of a password."""
     from ansible.errors import AnsibleTemplateSyntaxError
 
     parts, message = [*sources(host.written, name)], " ".join(str(error).split())
@@ -164,17 +164,17 @@ def _unreadable(host: Host, name: str, error: Exception, secrets: Collection[str
     if not any(secret or str(value) in secrets for value, secret in parts):
         return f"cannot be read: {message}"
     undefined = re.search(r"'(x|vault)_\w+' is undefined", message)
-    reason = undefined[0] if undefined else "its template fails (the error is hidden, as it may quote a secret)"
+    reason = undefined[0] if undefined else "its template failed (the error is hidden because it may quote a secret)"
     return f"cannot be read: {reason}; {UNSAFE_HINT}"
 
 
 def _check_groups(path: Path, document: dict[str, Any], problems: list[Problem]) -> dict[str, Place]:
-    """Refuse what Ansible would skip with no more than a warning; return where each host is first named."""
+    """Reject what Ansible would skip with only a warning. Return the place where each host first appears."""
     if not document and not problems:
-        problems.append(Problem(Place(path), "lists no hosts; it begins with `all:` and `children:`"))
+        problems.append(Problem(Place(path), "lists no hosts; it must start with `all:` and `children:`"))
     if isinstance(document.get("plugin"), str):
         command = shlex.join(["ansible-inventory", "-i", str(path), "--list", "--yaml", "--export", "--output"])
-        text = f"cpkit runs no dynamic inventory; save what it finds: {command} NEW_FOLDER/hosts.yml"
+        text = f"cpkit does not run dynamic inventories; save its output: {command} NEW_DIRECTORY/hosts.yml"
         problems.append(Problem(Place(path), text))
         return {}
     try:
@@ -198,17 +198,17 @@ def _groups(groups: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
         yield from _groups((body or {}).get("children") or {})
 
 
-def _variable_files(folder: Path, problems: list[Problem]) -> list[Path]:
-    """List the files of variables; refuse those that Ansible would not read."""
+def _variable_files(directory: Path, problems: list[Problem]) -> list[Path]:
+    """List the files in group_vars and host_vars, and reject those that Ansible would ignore."""
     names = ("all", *ROLES)
-    for path in [*folder.glob("group_vars/*"), *folder.glob("host_vars/*")]:
+    for path in [*directory.glob("group_vars/*"), *directory.glob("host_vars/*")]:
         name = path.name.removesuffix(path.suffix)
         if path.parent.name == "group_vars" and name not in names and get_close_matches(name, names, cutoff=0.8):
-            problems.append(Problem(Place(path), f"belongs to no group{did_you_mean(name, names)}"))
+            problems.append(Problem(Place(path), f"matches no group{did_you_mean(name, names)}"))
         if path.suffix and path.with_suffix("").is_dir():
-            text = f"Ansible does not read it, because the directory {name} is beside it; move it there"
+            text = f"Ansible ignores this file because the directory {name} exists; move it into that directory"
             problems.append(Problem(Place(path), text))
-    files = [*folder.glob("group_vars/**/*"), *folder.glob("host_vars/**/*")]
+    files = [*directory.glob("group_vars/**/*"), *directory.glob("host_vars/**/*")]
     return [
         file
         for file in files

@@ -15,7 +15,7 @@ DRAFT = "https://json-schema.org/draft/2020-12/schema"
 
 
 def variables_schema() -> dict[str, Any]:
-    """The schema of group_vars/all.yml."""
+    """Return the JSON Schema of group_vars/all.yml."""
     schema = ClusterSpec.model_json_schema()
     for variable in schema["properties"].values():
         if "patternProperties" in variable:
@@ -31,7 +31,7 @@ def variables_schema() -> dict[str, Any]:
 
 
 def hosts_schema() -> dict[str, Any]:
-    """The schema of hosts.yml."""
+    """Return the JSON Schema of hosts.yml."""
     return {"$schema": DRAFT, "title": "Hosts of a cpkit cluster", **HOSTS_FILE.json_schema(), "required": ["all"]}
 
 

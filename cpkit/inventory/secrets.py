@@ -1,4 +1,4 @@
-"""Recognize the secrets in an inventory, so that they are neither printed nor altered by Jinja."""
+"""Recognize the secrets in an inventory, so that they are never printed or silently altered by Jinja."""
 
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -16,13 +16,13 @@ _SENSITIVE = (
     r"(?:(?<![a-z])(?:pass|pw|sig)|pass(?:word|wd|phrase)|secret|token|signature|(?:secret|access|api)[-_]?key)"
 )
 _SECRET_NAME = re.compile(rf"(?i){_SENSITIVE}$")
-# What comes before a secret inside a string, and the secret: in a URL, as NAME=VALUE, or in a ProxyCommand.
+# A secret inside a string, with the text before it: in a URL, as NAME=VALUE, or in a ProxyCommand.
 _EMBEDDED = re.compile(
     rf"(?i)(https?://)[^/\s]+(?=@)|((?:{_SENSITIVE}|[?&]key)=|proxy-?auth[ =]|sshpass -p ?)(?:'[^']*'|[^\s&]+)"
     r"|(?<=')[^\s'/:@]+:[^\s'/@]+(?=@(?!sha\d+:))"  # 'user:password@host', as an error quotes it
 )
 _REFERENCE = re.compile(r"""\w+(?:\.\w+|\[['"][\w-]+['"]\])*""")  # a name, and the keys after it
-_URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # in a template, which may have spaces there
+_URL_LOGIN = re.compile(r"://[^/]*(:.*)?@")  # allows spaces, because it is matched against templates
 
 
 def may_be_template(text: str) -> bool:
@@ -36,13 +36,13 @@ def is_secret(name: object) -> bool:
 
 
 def redact(text: str, encrypted: Collection[str]) -> str:
-    """A text without credentials, and without what was encrypted with ansible-vault."""
+    """Remove credentials and decrypted Ansible Vault values from a text."""
     text = without_secrets(hide(text, encrypted))
     return _EMBEDDED.sub(lambda match: f"{match[1] or match[2] or ''}{HIDDEN}", text)
 
 
 def shown(name: str, value: Any, encrypted: Collection[str]) -> Any:
-    """A variable's value as it may be printed."""
+    """Return a variable's value with its secrets hidden."""
     if is_secret(name) and value != "" and not isinstance(value, bool):
         return HIDDEN
     if isinstance(value, dict):
@@ -54,15 +54,15 @@ def shown(name: str, value: Any, encrypted: Collection[str]) -> Any:
 
 
 def sources(variables: Mapping[str, Any], name: str) -> Iterator[tuple[Any, bool]]:
-    """Every scalar that a variable is made from, also through templates, and whether it holds a secret."""
+    """Yield every scalar that a variable is built from, following templates, and whether it holds a secret."""
     from ansible.template import is_trusted_as_template
 
-    pending, seen = [(variables[name], is_secret(name) or name == LOGINS)], set()
+    pending, visited = [(variables[name], is_secret(name) or name == LOGINS)], set()
     while pending:
         value, secret = pending.pop()
-        if (id(value), secret) in seen:
+        if (id(value), secret) in visited:
             continue
-        seen.add((id(value), secret))
+        visited.add((id(value), secret))
         if isinstance(value, dict):
             pending += [(item, secret or is_secret(key)) for key, item in value.items()]
         elif isinstance(value, list):
@@ -91,7 +91,7 @@ def _references(template: str, variables: Mapping[str, Any]) -> Iterator[tuple[s
 
 
 def altered_secrets(variables: Mapping[str, Any], name: str) -> Iterator[str]:
-    """The secrets in a variable that Ansible would take for templates by accident."""
+    """Yield the secrets in a variable that Ansible would treat as templates by accident."""
     from ansible.template import is_trusted_as_template
 
     for value, secret in sources(variables, name):

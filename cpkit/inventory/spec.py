@@ -35,28 +35,28 @@ from cpkit.inventory.validators import (
     member_url,
     minor_text,
     name_or_address,
+    network_text,
     node_name,
     parse_endpoint,
     recipient,
     require_prefix,
     store_location,
     typed_fields,
-    written,
 )
 from cpkit.layout.catalog import find_layout, find_network
 from cpkit.layout.model import Layout
 from cpkit.layout.network import Network
 from cpkit.versions import AUTO, Version, version_table
 
-# What a new inventory switches on. One that does not name these keeps its cluster as it is.
+# `cpkit init` enables these. They default to false, so that existing clusters do not change.
 OF_NEW_CLUSTERS = dict.fromkeys(("cluster_network_policy", "cluster_metrics_server", "cluster_metrics_relay"), True)
-# No API server may have these alone or change them: Services and tokens depend on them.
+# These flags must be the same on all API servers and must never change, because Services and tokens depend on them.
 SHARED_API_FLAGS = ("service-cluster-ip-range", "service-account-issuer")
-# Service networks: kube-apiserver takes 20 bits of addresses at most; below 16 addresses there is no room for the
-# cluster's own Services. Pod networks: every node takes a /24 of them, and 2^16 of these is Kubernetes' bound.
+# kube-apiserver accepts a Service CIDR of at most 2^20 addresses, and the cluster's own Services need 16.
+# Each node takes a /24 of the Pod CIDR, and Kubernetes allows at most 2^16 of those.
 _SERVICE_PREFIXES = range(12, 29)
 _POD_PREFIXES = range(8, 25)
-EMULATED_BEHIND = 3  # minors that Kubernetes can emulate back
+EMULATED_BEHIND = 3  # how many minor versions back Kubernetes can emulate
 
 
 Role = Literal["control_plane", "load_balancer", "worker"]
@@ -116,7 +116,7 @@ class UsedBy:
 
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,51}[a-z0-9])?$")]
-Line = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]*$")]  # more would be more settings in a unit
+Line = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]*$")]  # a newline could add settings to a systemd unit
 Flags = Annotated[
     dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")], Line],
     Hint("write flag names without leading dashes, for example audit-log-maxage, and each value on one line"),
@@ -186,14 +186,14 @@ class ClusterSpec(BaseModel):
     ] = {}
     cluster_service_cidr: Annotated[
         IPv4Network,
-        BeforeValidator(written),
+        BeforeValidator(network_text),
         AfterValidator(lambda network: require_prefix(network, _SERVICE_PREFIXES)),
         Field(description="Service CIDR, from which Services get their cluster IPs."),
         UsedBy("kube_apiserver"),
     ] = IPv4Network("10.96.0.0/12")
     cluster_pod_cidr: Annotated[
         IPv4Network,
-        BeforeValidator(written),
+        BeforeValidator(network_text),
         AfterValidator(lambda network: require_prefix(network, _POD_PREFIXES)),
         Field(description="Pod CIDR, from which Pods get their IP addresses."),
         UsedBy("kube_proxy pod_network"),
@@ -517,7 +517,7 @@ class ClusterSpec(BaseModel):
         table = version_table()
         if not value:
             return str(table.unnamed)
-        with _collected():
+        with _as_validation_error():
             version = Version.parse(value)
             if is_managed(info):  # an adopted cluster may run any version
                 table.minor(version)
@@ -526,32 +526,32 @@ class ClusterSpec(BaseModel):
     @field_validator("cluster_etcd_version")
     @classmethod
     def _parsed_etcd(cls, value: str) -> str:
-        with _collected():
+        with _as_validation_error():
             return value if value in {AUTO, ""} else str(Version.parse(value))
 
     @model_validator(mode="after")
-    def _etcd_above_its_floor(self) -> "ClusterSpec":
+    def _etcd_is_supported(self) -> "ClusterSpec":
         if not self.layout.managed:
             return self
         floor = version_table().minor(self.kubernetes).etcd_floor
         if self.etcd < floor:
-            raise ValueError(f"cluster_etcd_version {self.etcd} is older than {floor}, the oldest supported one")
+            raise ValueError(f"cluster_etcd_version {self.etcd} is older than {floor}, the oldest supported version")
         return self
 
     @model_validator(mode="after")
-    def _emulation_within_reach(self) -> "ClusterSpec":
+    def _emulation_is_supported(self) -> "ClusterSpec":
         if self.cluster_emulated_version:
             major, minor = map(int, self.cluster_emulated_version.split("."))
             behind = self.kubernetes.minor - minor
             if major != self.kubernetes.major or not 1 <= behind <= EMULATED_BEHIND:
                 raise ValueError(
                     f"Kubernetes {self.kubernetes} cannot emulate {self.cluster_emulated_version}: "
-                    f"it must be 1 to {EMULATED_BEHIND} minors older"
+                    f"the emulated version must be 1 to {EMULATED_BEHIND} minor versions older"
                 )
         for name in ("kube_apiserver", "kube_controller_manager", "kube_scheduler"):
             if "emulated-version" in getattr(self, f"{name}_extra_args"):
                 raise ValueError(
-                    f"emulated-version does not belong into {name}_extra_args: set cluster_emulated_version"
+                    f"emulated-version is not allowed in {name}_extra_args; set cluster_emulated_version instead"
                 )
         return self
 
@@ -561,32 +561,32 @@ class ClusterSpec(BaseModel):
         if port != str(API_PORT) and (self.layout.managed or not port.isdecimal()):
             raise ValueError(
                 f"secure-port in kube_apiserver_extra_args must be {API_PORT}, not {port}; "
-                "for another port of the endpoint: cluster_endpoint: HOST:PORT"
+                "to change the endpoint's port, set cluster_endpoint: HOST:PORT"
             )
         return self
 
     @model_validator(mode="after")
-    def _one_way_to_log_in(self) -> "ClusterSpec":
+    def _oidc_is_configured_once(self) -> "ClusterSpec":
         flags = [name for name in self.kube_apiserver_extra_args if re.match("oidc-|authentication-config$", name)]
         if flags and self.kube_apiserver_authentication:
             raise ValueError(
-                f"kube_apiserver_authentication and {flags[0]} in kube_apiserver_extra_args exclude each other"
+                f"kube_apiserver_authentication and {flags[0]} in kube_apiserver_extra_args are mutually exclusive"
             )
         return self
 
     @model_validator(mode="after")
-    def _issuers_once(self) -> "ClusterSpec":
-        issuers = [self.issuer, *self.kube_apiserver_earlier_issuers, *(each.url for each in self.login_issuers)]
-        if twice := next((each for each in issuers if issuers.count(each) > 1), None):
+    def _issuers_are_unique(self) -> "ClusterSpec":
+        issuers = [self.issuer, *self.kube_apiserver_earlier_issuers, *(issuer.url for issuer in self.login_issuers)]
+        if duplicate := next((url for url in issuers if issuers.count(url) > 1), None):
             raise ValueError(
-                f"{twice} is an issuer twice; see kube_apiserver_authentication and kube_apiserver_earlier_issuers"
+                f"duplicate issuer {duplicate}; check kube_apiserver_authentication and kube_apiserver_earlier_issuers"
             )
         return self
 
     @model_validator(mode="after")
     def _own_etcd(self) -> "ClusterSpec":
         if self.cluster_external_etcd and self.layout.managed:
-            raise ValueError("cluster_external_etcd is for adopted clusters: cpkit runs etcd on the control plane")
+            raise ValueError("cluster_external_etcd is only for adopted clusters; cpkit runs etcd on the control plane")
         return self
 
     @model_validator(mode="after")
@@ -596,7 +596,7 @@ class ClusterSpec(BaseModel):
         return self
 
     @model_validator(mode="after")
-    def _networks_apart(self) -> "ClusterSpec":
+    def _networks_do_not_overlap(self) -> "ClusterSpec":
         if self.layout.managed and self.cluster_service_cidr.overlaps(self.cluster_pod_cidr):
             raise ValueError(
                 f"cluster_service_cidr {self.cluster_service_cidr} overlaps cluster_pod_cidr {self.cluster_pod_cidr}"
@@ -623,23 +623,23 @@ class ClusterSpec(BaseModel):
 
     @property
     def enforces_policies(self) -> bool:
-        """Whether cpkit enforces NetworkPolicies; another Pod network does so itself."""
+        """Whether cpkit enforces NetworkPolicies. A user's own CNI plugin does that itself."""
         return self.cluster_network_policy and self.network.policy_controller
 
     @property
     def issuer(self) -> str:
-        """Who issues the tokens of service accounts."""
+        """The issuer of service account tokens."""
         own = f"https://kubernetes.default.svc.{self.cluster_dns_domain}"
         return self.kube_apiserver_extra_args.get("service-account-issuer", own)
 
     @property
     def login_issuers(self) -> tuple[Issuer, ...]:
-        """Who issues the tokens of people."""
+        """The OIDC issuers that authenticate users."""
         return tuple(map(Issuer.of, self.kube_apiserver_authentication))
 
     @property
     def shared_api_flags(self) -> dict[str, str]:
-        """The values of SHARED_API_FLAGS, but for those that the user has set as flags."""
+        """The values of SHARED_API_FLAGS, except those that the user sets in kube_apiserver_extra_args."""
         flags = zip(SHARED_API_FLAGS, (str(self.cluster_service_cidr), self.issuer), strict=True)
         return {name: value for name, value in flags if name not in self.kube_apiserver_extra_args}
 
@@ -659,7 +659,7 @@ def annotations_of(variable: str, kind: type[_Annotation]) -> list[_Annotation]:
 
 
 class ConnectionSpec(BaseModel):
-    """The variables of a host that cpkit reads; Ansible's other ones pass unread."""
+    """The host variables that cpkit reads. Other `ansible_` variables are left to Ansible."""
 
     ansible_host: Annotated[str, Field(description="Host name or IP address for SSH.")] = ""
     node_address: Annotated[
@@ -692,8 +692,8 @@ PASSWORDS = ("ansible_become_password", "ansible_become_pass")
 
 
 @contextmanager
-def _collected() -> Iterator[None]:
-    """Turn an error about a version into one that pydantic collects."""
+def _as_validation_error() -> Iterator[None]:
+    """Turn a CpkitError into a ValueError, which pydantic reports together with other errors."""
     try:
         yield
     except CpkitError as error:

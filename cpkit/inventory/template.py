@@ -36,9 +36,9 @@ Machines = tuple[tuple[str, str], ...]  # names and addresses
 
 
 def hosts_yml(
-    name: str, control_plane: Machines, load_balancers: Machines, workers: Machines, inside: Mapping[str, str]
+    name: str, control_plane: Machines, load_balancers: Machines, workers: Machines, node_addresses: Mapping[str, str]
 ) -> str:
-    """The text of hosts.yml; `inside` has the addresses for other nodes, where SSH needs another one."""
+    """Return the text of hosts.yml. `node_addresses` has those that differ from the SSH address."""
     return f"""\
 # yaml-language-server: $schema=.schema/hosts.json
 # Hosts of the cluster {scalar(name)}. Cluster variables are in group_vars/all.yml.
@@ -50,20 +50,20 @@ all:
   children:
     # Use 1, 3, 5, or 7 hosts. All are equal, and their order does not matter.
     control_plane:
-{_hosts(control_plane, inside)}
+{_hosts(control_plane, node_addresses)}
     # These hosts share the endpoint's virtual IP (VIP). Use two for high availability.
     # To use your own load balancer as the endpoint, set `hosts: {{}}`.
     load_balancer:
-{_hosts(load_balancers, inside)}
+{_hosts(load_balancers, node_addresses)}
     # Workers run your workloads. Without workers, Pods must tolerate the control-plane taint,
     # unless the cluster has only one node.
     worker:
-{_hosts(workers, inside)}
+{_hosts(workers, node_addresses)}
 """
 
 
 def all_yml(name: str, values: Mapping[str, Any]) -> str:
-    """The text of group_vars/all.yml: the values given, and every other variable's default as a comment."""
+    """Return the text of group_vars/all.yml: these values, and every other variable's default as a comment."""
     parts = [
         f"""\
 # yaml-language-server: $schema=../.schema/variables.json
@@ -82,7 +82,7 @@ def all_yml(name: str, values: Mapping[str, Any]) -> str:
             title = section_of(variable).title
             parts.append(f"# --- {title} ---")
         examples = [f"# Example: {scalar(example)}" for example in schema.get("examples", [])]
-        parts.append(_variable(variable, _meaning(schema), values, schema.get("default"), examples))
+        parts.append(_variable(variable, _description(schema), values, schema.get("default"), examples))
     return "\n\n".join(parts).replace("---\n\n# --- SSH", "---\n# --- SSH") + "\n"
 
 
@@ -115,23 +115,23 @@ def scalar(value: Any, representer: type[SafeRepresenter] = SafeRepresenter) -> 
     return text.getvalue().partition("{x: ")[2].rpartition("}")[0]
 
 
-def _hosts(machines: Machines, inside: Mapping[str, str]) -> str:
-    also = {name: f", node_address: {literal(address)}" for name, address in inside.items()}
+def _hosts(machines: Machines, node_addresses: Mapping[str, str]) -> str:
+    extra = {name: f", node_address: {literal(address)}" for name, address in node_addresses.items()}
     lines = [
-        f"        {literal(name)}: {{ansible_host: {literal(address)}{also.get(name, '')}}}"
+        f"        {literal(name)}: {{ansible_host: {literal(address)}{extra.get(name, '')}}}"
         for name, address in machines
     ]
     return "\n".join(["      hosts:", *lines]) if lines else "      hosts: {}"
 
 
-def _variable(name: str, meaning: str, values: Mapping[str, Any], default: Any, examples: Iterable[str] = ()) -> str:
-    text = textwrap.fill(meaning, WIDTH, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
+def _variable(name: str, comment: str, values: Mapping[str, Any], default: Any, examples: Iterable[str] = ()) -> str:
+    text = textwrap.fill(comment, WIDTH, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
     line = _assignment(name, values[name]) if name in values else f"# {name}: {scalar(default)}"
     return "\n".join([text, *examples, line])
 
 
 def _assignment(name: str, value: Any) -> str:
-    """A variable with its value, and a mapping with a line for each key."""
+    """Write a variable with its value. A mapping gets one line per key."""
     if name in _SUGGESTIONS:  # the user's own SSH settings, which may refer to inventory_dir
         return f"{name}: {scalar(value)}"
     if not (isinstance(value, dict) and value):
@@ -139,18 +139,18 @@ def _assignment(name: str, value: Any) -> str:
     return "\n".join([f"{name}:", *(f"  {literal(key)}: {literal(item)}" for key, item in value.items())])
 
 
-def _meaning(schema: Mapping[str, Any]) -> str:
-    said = [schema["description"]]
+def _description(schema: Mapping[str, Any]) -> str:
+    sentences = [schema["description"]]
     if "enum" in schema:
-        said.append(f"Allowed values: {', '.join(schema['enum'])}.")
+        sentences.append(f"Allowed values: {', '.join(schema['enum'])}.")
     if "minimum" in schema:
-        said.append(f"Range: {schema['minimum']} to {schema['maximum']}.")
-    return " ".join(said)
+        sentences.append(f"Range: {schema['minimum']} to {schema['maximum']}.")
+    return " ".join(sentences)
 
 
 @dataclass(frozen=True)
 class InitRequest:
-    """What `cpkit init` was asked for."""
+    """The options of `cpkit init`, or the inventory that `cpkit adopt` discovered."""
 
     target: str  # a name under ./inventories, or a directory
     control_plane: Machines
@@ -159,49 +159,49 @@ class InitRequest:
     workers: Machines = ()
     user: str = ""
     key: str = ""
-    kubernetes_version: str = ""  # the table's default when empty; a minor means its patch in the table
-    inside: Mapping[str, str] = field(default_factory=dict)  # where other nodes reach machines, if not where SSH does
-    found: Mapping[str, Any] = field(default_factory=dict)  # variables of a cluster that runs already
+    kubernetes_version: str = ""  # empty selects the default; a minor version selects its supported patch
+    node_addresses: Mapping[str, str] = field(default_factory=dict)  # those that differ from the SSH address
+    adopted: Mapping[str, Any] = field(default_factory=dict)  # the variables of an existing cluster
 
     @property
     def directory(self) -> Path:
-        """Where the inventory goes."""
+        """The directory of the new inventory."""
         path = Path(self.target).expanduser()
         return path if "/" in self.target or self.target in {".", "..", "~"} else Path("inventories") / path
 
 
 def require_free(request: InitRequest) -> None:
-    """Refuse a place where something is."""
+    """Refuse to write to anything but a new or empty directory."""
     directory = request.directory
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UsageError(f"{directory} already exists; not overwritten", hint="Choose another name, or edit its files.")
 
 
 def create_inventory(request: InitRequest) -> Path:
-    """Write a new inventory and return its directory; an existing one is never touched."""
+    """Write a new inventory and return its directory. An existing one is never changed."""
     directory = request.directory.absolute()
-    if not request.found:
+    if not request.adopted:
         require_odd_control_plane(len(request.control_plane))
     require_free(request)
-    made: list[Path] = []
+    created: list[Path] = []
     try:
         for name, text in inventory_files(request).items():
-            _write(directory / name, text, made)
+            _write(directory / name, text, created)
         load_draft(directory, hint="Nothing was written.")
     except BaseException:
-        for path in reversed(made):
-            with suppress(OSError):  # somebody else may have put a file into a new folder, or removed one
+        for path in reversed(created):
+            with suppress(OSError):  # another process may have added or removed a file
                 path.rmdir() if path.is_dir() else path.unlink()
         raise
     return request.directory
 
 
 def draft_inventory(request: InitRequest) -> Cluster:
-    """The cluster that an inventory would describe; UsageError if it would not be valid. Nothing stays on disk."""
-    with TemporaryDirectory() as folder:
+    """Return the cluster that an inventory would describe, or raise UsageError. No files are left behind."""
+    with TemporaryDirectory() as directory:
         for name, text in inventory_files(request).items():
-            _write(Path(folder, name), text, [])
-        return load_draft(Path(folder), hint="Nothing was written.")
+            _write(Path(directory, name), text, [])
+        return load_draft(Path(directory), hint="Nothing was written.")
 
 
 def inventory_files(request: InitRequest) -> dict[str, str]:
@@ -214,24 +214,24 @@ def inventory_files(request: InitRequest) -> dict[str, str]:
         "cluster_endpoint": request.endpoint,
         "cluster_kubernetes_version": str(version_table().meant(request.kubernetes_version)),
         "cluster_etcd_version": AUTO,
-        **(request.found or OF_NEW_CLUSTERS),
+        **(request.adopted or OF_NEW_CLUSTERS),
     }
     machines = request.control_plane, request.load_balancers, request.workers
     return {
-        "hosts.yml": hosts_yml(name, *machines, request.inside),
+        "hosts.yml": hosts_yml(name, *machines, request.node_addresses),
         "group_vars/all.yml": all_yml(name, {key: value for key, value in values.items() if value != ""}),
         ".schema/hosts.json": json.dumps(hosts_schema(), indent=2) + "\n",
         ".schema/variables.json": json.dumps(variables_schema(), indent=2) + "\n",
     }
 
 
-def _write(path: Path, text: str, made: list[Path]) -> None:
-    """Write a new file with the folders that it needs, and note each of them as made."""
-    for folder in reversed([folder for folder in path.parents if not folder.exists()]):
-        folder.mkdir()
-        made.append(folder)
+def _write(path: Path, text: str, created: list[Path]) -> None:
+    """Write a new file and its parent directories, and record each path in `created`."""
+    for directory in reversed([directory for directory in path.parents if not directory.exists()]):
+        directory.mkdir()
+        created.append(directory)
     with path.open("x", encoding="utf-8") as file:
-        made.append(path)
+        created.append(path)
         file.write(text)
 
 

@@ -1,4 +1,4 @@
-"""Whom an inventory trusts: CAs, public keys and the issuers of tokens, validated."""
+"""Validators for what an inventory trusts: CAs, public keys, and OIDC issuers."""
 
 import re
 import ssl
@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.alias_generators import to_camel
 
-MOST_ISSUERS = 64  # as Kubernetes has it
-LONGEST_AUTHORITIES = 64 << 10  # characters, of all issuers: they reach nodes as one argument
+MAX_ISSUERS = 64  # Kubernetes' own limit
+MAX_CA_LENGTH = 64 << 10  # characters for all issuers together, because nodes receive them as one argument
 AUTHENTICATOR = {
     "issuer": {"url": "https://login.example.org", "audiences": ["k8s"]},
     "claimMappings": {"username": {"claim": "email", "prefix": "oidc:"}},
@@ -21,37 +21,37 @@ AUTHENTICATOR = {
 
 
 def authority(text: str) -> str:
-    """The certificates of one CA or more."""
+    """Validate one or more CA certificates in PEM format."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
     except (ssl.SSLError, TypeError, ValueError):
         raise ValueError(
-            "must be the text of a CA's certificate, as \"{{ lookup('file', '/path/ca.crt') }}\""
+            "must be a CA certificate in PEM format, for example \"{{ lookup('file', '/path/ca.crt') }}\""
         ) from None
     if "PRIVATE KEY" in text:
-        raise ValueError("has a private key in it; nodes need the certificate alone")
+        raise ValueError("contains a private key; nodes need only the certificate")
     return f"{text.strip()}\n"
 
 
 def public_key(text: str) -> str:
-    """One key that verifies the tokens of service accounts."""
+    """Validate a public key that verifies service account tokens."""
     if "PRIVATE KEY" in text or text.count("-----BEGIN") > 1:
-        raise ValueError("must be one public key alone; of a private one: openssl pkey -in sa.key -pubout")
+        raise ValueError("must be a single public key; to extract it, run: openssl pkey -in sa.key -pubout")
     try:
         key = load_pem_public_key(text.encode())
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError("must be the text of a public key, as \"{{ lookup('file', '/path/sa.pub') }}\"") from None
+        raise ValueError("must be a PEM public key, for example \"{{ lookup('file', '/path/sa.pub') }}\"") from None
     if not isinstance(key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey):
-        raise ValueError("must be a key of RSA or ECDSA")  # noqa: TRY004 - pydantic collects these
+        raise ValueError("must be an RSA or ECDSA key")  # noqa: TRY004 - pydantic collects these
     return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 
 
 def https_url(text: str) -> str:
-    """Where an issuer is asked for its keys."""
+    """Validate the URL from which API servers fetch an issuer's keys."""
     if text.startswith("http://"):
-        raise ValueError("must begin with https://, or anybody on the way could give the API servers keys of their own")
+        raise ValueError("must start with https://, or an attacker on the network could replace the issuer's keys")
     if not re.fullmatch(r"https://[^/?#@\s]+(/[^?#\s]*)?", text):
-        raise ValueError("must be a URL without a login or a query, as https://login.example.org/realms/staff")
+        raise ValueError("must be a URL without credentials or a query, for example https://login.example.org/staff")
     return text
 
 
@@ -59,7 +59,7 @@ Url = Annotated[str, AfterValidator(https_url)]
 
 
 class _Part(BaseModel):
-    """A part of Kubernetes' JWTAuthenticator. Its expressions are left to the API server."""
+    """A part of a Kubernetes JWTAuthenticator. The API server validates its CEL expressions."""
 
     model_config = ConfigDict(extra="forbid", strict=True, alias_generator=to_camel, defer_build=True)
 
@@ -74,7 +74,7 @@ class _Issuer(_Part):
     @model_validator(mode="after")
     def _any_audience(self) -> "_Issuer":
         if len(self.audiences) > 1 and not self.audience_match_policy:
-            raise ValueError("needs audienceMatchPolicy: MatchAny, as it has several audiences")
+            raise ValueError("needs audienceMatchPolicy: MatchAny, because it has several audiences")
         return self
 
 
@@ -86,7 +86,7 @@ class _Name(_Part):
     @model_validator(mode="after")
     def _one_way(self) -> "_Name":
         if (bool(self.claim), self.prefix is not None) != (not self.expression,) * 2:
-            raise ValueError('needs a claim with a prefix, as {claim: email, prefix: "oidc:"}, or else an expression')
+            raise ValueError('needs an expression, or a claim with a prefix, such as {claim: email, prefix: "oidc:"}')
         return self
 
 
@@ -105,35 +105,35 @@ class _Authenticator(_Part):
 
 
 def authenticator(fields: dict[str, Any]) -> dict[str, Any]:
-    """An entry of `jwt` in Kubernetes' AuthenticationConfiguration, as it was written."""
+    """Validate a `jwt` entry of an AuthenticationConfiguration, and return it unchanged."""
     try:
         _Authenticator.model_validate(fields)
     except ValidationError as error:
-        # A misspelt field is missing as well.
-        first = min(error.errors(), key=lambda each: each["type"] != "extra_forbidden")
-        said = first["msg"].removeprefix("Value error, ").replace("Input should be", "must be")
+        # A misspelled field is also reported as missing, but the unknown name is more helpful.
+        first = min(error.errors(), key=lambda detail: detail["type"] != "extra_forbidden")
+        message = first["msg"].removeprefix("Value error, ").replace("Input should be", "must be")
         texts = {"missing": "is missing", "extra_forbidden": "is unknown", "model_type": "must be a mapping"}
-        text = (texts | {"too_short": "is empty"}).get(first["type"], said)
+        text = (texts | {"too_short": "is empty"}).get(first["type"], message)
         raise ValueError(f"is not valid: {'.'.join(map(str, first['loc']))} {text}") from None
     return fields
 
 
 def authenticators(entries: tuple[dict[str, Any], ...]) -> tuple[dict[str, Any], ...]:
-    """All entries of `jwt`."""
-    if len(entries) > MOST_ISSUERS:
-        raise ValueError(f"has {len(entries)} issuers, and Kubernetes takes {MOST_ISSUERS}")
-    if sum(len(Issuer.of(each).authority) for each in entries) > LONGEST_AUTHORITIES:
-        raise ValueError(f"has more than {LONGEST_AUTHORITIES >> 10} KiB of CAs; name those of the issuers alone")
+    """Check the limits that apply to all `jwt` entries together."""
+    if len(entries) > MAX_ISSUERS:
+        raise ValueError(f"has {len(entries)} issuers, but Kubernetes allows at most {MAX_ISSUERS}")
+    if sum(len(Issuer.of(entry).authority) for entry in entries) > MAX_CA_LENGTH:
+        raise ValueError(f"has more than {MAX_CA_LENGTH >> 10} KiB of CAs; include only the issuers' own CAs")
     return entries
 
 
 @dataclass(frozen=True)
 class Issuer:
-    """An OIDC issuer, as those need it who ask it."""
+    """What a client needs to know about an OIDC issuer."""
 
     url: str
     discovery: str
-    authority: str  # empty for the CAs of the machine
+    authority: str  # empty to use the system's CAs
     audiences: tuple[str, ...]
     name_claim: str
 

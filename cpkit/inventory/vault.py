@@ -1,4 +1,4 @@
-"""Open what users have encrypted with ansible-vault, as their own Ansible does."""
+"""Decrypt Ansible Vault values with the passwords from the user's own Ansible configuration."""
 
 import os
 from collections.abc import Collection, Iterator
@@ -7,18 +7,18 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-USERS_CONFIG = os.environ.get("ANSIBLE_CONFIG")  # before cpkit names the settings of its playbooks
+USERS_CONFIG = os.environ.get("ANSIBLE_CONFIG")  # read before cpkit points it to the playbooks' ansible.cfg
 HIDDEN = "********"
 MARKS = (b"$ANSIBLE_VAULT", b"!vault")
 LOCKED = (
-    "is encrypted with ansible-vault, and no password that Ansible knows opens it; "
-    "name the file with its password in ANSIBLE_VAULT_PASSWORD_FILE, or as vault_password_file in your ansible.cfg"
+    "is encrypted with ansible-vault, and no configured password decrypts it; "
+    "set ANSIBLE_VAULT_PASSWORD_FILE, or vault_password_file in your ansible.cfg, to the password file"
 )
 
 
 @cache
 def vault_ids() -> tuple[str, ...]:
-    """Where the user's settings of Ansible keep passwords of vaults, as `--vault-id` takes it."""
+    """Return the user's vault password files, in the format of `--vault-id`."""
     from ansible.config.manager import ConfigManager
 
     ours = os.environ.pop("ANSIBLE_CONFIG", "")
@@ -28,14 +28,14 @@ def vault_ids() -> tuple[str, ...]:
     finally:
         os.environ["ANSIBLE_CONFIG"] = ours
     file = settings.get_config_value("DEFAULT_VAULT_PASSWORD_FILE")
-    named = [*settings.get_config_value("DEFAULT_VAULT_IDENTITY_LIST"), *([f"default@{file}"] if file else [])]
-    found = [(label or "default", file) for label, _, file in (vault_id.rpartition("@") for vault_id in named)]
+    configured = [*settings.get_config_value("DEFAULT_VAULT_IDENTITY_LIST"), *([f"default@{file}"] if file else [])]
+    sources = [(label or "default", file) for label, _, file in (vault_id.rpartition("@") for vault_id in configured)]
     # No prompts: every play of a run would ask again.
-    return tuple(f"{label}@{Path(file).expanduser().absolute()}" for label, file in found if file != "prompt")
+    return tuple(f"{label}@{Path(file).expanduser().absolute()}" for label, file in sources if file != "prompt")
 
 
 def open_vaults(loader: Any) -> None:
-    """Give Ansible's loader the passwords; a playbook has them already."""
+    """Give the vault passwords to Ansible's loader. Inside ansible-playbook, they are already loaded."""
     from ansible.errors import AnsibleError
     from ansible.parsing.vault import VaultSecretsContext, get_file_vault_secret
 
@@ -51,18 +51,18 @@ def open_vaults(loader: Any) -> None:
 
 
 def decrypted(value: Any, *, whole: bool) -> Iterator[str]:
-    """Every text in a value that was encrypted; with `whole`, all of it was."""
+    """Yield every decrypted string in a value. `whole` means that the entire file was encrypted."""
     from ansible.parsing.vault import EncryptedString
 
     if isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from decrypted(each, whole=whole)
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from decrypted(item, whole=whole)
     elif (isinstance(value, EncryptedString) or (whole and value is not None)) and not is_locked(value):
-        yield from (str(value), str(value).strip(), repr(str(value))[1:-1])  # as templates and messages may have it
+        yield from (str(value), str(value).strip(), repr(str(value))[1:-1])  # the forms in which it may be printed
 
 
 def is_locked(value: object) -> bool:
-    """Whether a value is encrypted and no known password opens it."""
+    """Whether a value is encrypted and no known password decrypts it."""
     from ansible.errors import AnsibleError
 
     try:
@@ -73,7 +73,7 @@ def is_locked(value: object) -> bool:
 
 
 def hide(text: str, secrets: Collection[str]) -> str:
-    """A text without what was encrypted; a short secret counts only as a whole, as its letters are everywhere."""
+    """Hide secrets in a text. A short secret is hidden only if it is the whole text, or it would match too often."""
     for secret in sorted(secrets, key=len, reverse=True):
         if (secret and text == secret) or len(secret) > 3:
             text = text.replace(secret, HIDDEN)

@@ -42,7 +42,7 @@ def test_an_inventory_that_exists_is_never_touched(working_directory: Path, more
     [
         (("Bad_Name", *NOBODY), "cluster_name is not valid"),
         (("prod", "--host", "192.0.2.11"), "--host: '192.0.2.11' is not NAME=ADDRESS"),
-        (("prod", "--host", "cp1=127.0.0.1", "--ssh-args", "uptime"), "has more than options of ssh: 'uptime'"),
+        (("prod", "--host", "cp1=127.0.0.1", "--ssh-args", "uptime"), "'uptime', which is not an ssh option"),
     ],
 )
 def test_wrong_input_is_refused_before_any_connection(

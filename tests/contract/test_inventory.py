@@ -108,46 +108,50 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
     ("variables", "line", "text"),
     [
         ("cluster_nmae: x", 3, "did you mean 'cluster_name'"),
-        ("mine: x", 3, "names of your own begin with x_"),
+        ("mine: x", 3, "variables must start with x_"),
         ("kubernetes_version: 1.36.3", 3, "did you mean 'cluster_kubernetes_version'"),
         ("cluster_kubernetes_version: 1.30.1", 3, "Kubernetes 1.30 is not supported. Supported versions: 1.35"),
-        ("cluster_kubernetes_version: 1.36", 3, "must be text; write it in quotes"),
+        ("cluster_kubernetes_version: 1.36", 3, "must be a string; put it in quotes"),
         ("cluster_etcd_version: 3.5.9", 3, "cluster_etcd_version 3.5.9 is older than 3.6.11"),
         ("cluster_service_cidr: 10.244.0.0/20", 3, "cluster_service_cidr 10.244.0.0/20 overlaps cluster_pod_cidr"),
         ("cluster_service_cidr: 10.1.0.0/11", 3, "not an IPv4 network"),
         ("cluster_service_cidr: 10.0.0.0/29", 3, "must be between a /12 and a /28"),
-        ("kube_apiserver_extra_args: {secure-port: '7443'}", 3, "must be 6443, not 7443; for another port of the"),
-        ("cluster_service_cidr: 192.0.2.0/24", 3, "cluster_service_cidr 192.0.2.0/24 holds cp1 (192.0.2.11), cp2"),
+        (
+            "kube_apiserver_extra_args: {secure-port: '7443'}",
+            3,
+            "must be 6443, not 7443; to change the endpoint's port",
+        ),
+        ("cluster_service_cidr: 192.0.2.0/24", 3, "cluster_service_cidr 192.0.2.0/24 contains cp1 (192.0.2.11), cp2"),
         ("cluster_pod_cidr: 192.0.2.96/27", 3, "must be between a /8 and a /24"),
         ("cluster_pod_cidr: 192.0.0.0/16", 3, "cluster_endpoint (192.0.2.100)"),
-        ("cluster_pod_cidr: 10.9.0.0/23", 3, "has room for 2 of the 3 nodes: each takes a /24"),
-        ("cluster_dns_domain: -a", 3, "no DNS name"),
+        ("cluster_pod_cidr: 10.9.0.0/23", 3, "has room for 2 of the 3 nodes: each node needs a /24"),
+        ("cluster_dns_domain: -a", 3, "not a valid DNS name"),
         ("cluster_extra_sans:\n  - ok.example.org\n  - not ok", 5, "cluster_extra_sans.1: 'not ok' is neither"),
         ("kube_scheduler_extra_args:\n  v: '2'\n  --v: '3'", 5, "without leading dashes"),
         ('kube_scheduler_extra_args:\n  v: "2\\n3"', 4, "kube_scheduler_extra_args.v is not valid"),
         ("containerd_registry_mirrors:\n  docker.io: mirror", 4, "docker.io: https://mirror.example.org"),
-        (LOGIN.replace("https", "http"), 3, "issuer.url must begin with https://"),
+        (LOGIN.replace("https", "http"), 3, "issuer.url must start with https://"),
         (LOGIN.replace("audiences", "audience"), 3, "issuer.audience is unknown"),
         (LOGIN.replace("[k8s]", "[]"), 3, "issuer.audiences is empty"),
         (LOGIN.replace("[k8s]", "[a, b]"), 3, "needs audienceMatchPolicy: MatchAny"),
-        (LOGIN.replace("[k8s]", "[k8s], certificateAuthority: ca.crt"), 3, "must be the text of a CA's certificate"),
-        (LOGIN.replace(", prefix: o", ""), 3, "claimMappings.username needs a claim with a prefix"),
-        (f"{LOGIN}\nkube_apiserver_extra_args: {{oidc-client-id: a}}", 3, "exclude each other"),
-        (f"{LOGIN}\nkube_apiserver_earlier_issuers: ['https://a.example']", 3, "https://a.example is an issuer twice"),
-        ("kube_apiserver_earlier_keys: [sa.pub]", 3, "must be the text of a public key"),
+        (LOGIN.replace("[k8s]", "[k8s], certificateAuthority: ca.crt"), 3, "must be a CA certificate in PEM format"),
+        (LOGIN.replace(", prefix: o", ""), 3, "claimMappings.username needs an expression, or a claim with"),
+        (f"{LOGIN}\nkube_apiserver_extra_args: {{oidc-client-id: a}}", 3, "mutually exclusive"),
+        (f"{LOGIN}\nkube_apiserver_earlier_issuers: ['https://a.example']", 3, "duplicate issuer https://a.example"),
+        ("kube_apiserver_earlier_keys: [sa.pub]", 3, "must be a PEM public key"),
         ("containerd_images: [App]", 3, "is not a valid image name"),
-        ("containerd_registry_cas: {example.org: ca.crt}", 3, "must be the text of a CA's certificate"),
-        ("containerd_registry_logins: {example.org: {user: me}}", 3, "must have a username"),
+        ("containerd_registry_cas: {example.org: ca.crt}", 3, "must be a CA certificate in PEM format"),
+        ("containerd_registry_logins: {example.org: {user: me}}", 3, "must have only a username"),
         ("containerd_http_proxy: proxy:3128", 3, "http://proxy.example.org:3128"),
-        ("containerd_no_proxy: ['a,b']", 3, "as .example.org or 192.0.2.0/24"),
-        ("etcd_extra_args:\n  a: '2'\n  b: true", 5, "etcd_extra_args.b must be text; write it in quotes"),
+        ("containerd_no_proxy: ['a,b']", 3, ".example.org or 192.0.2.0/24"),
+        ("etcd_extra_args:\n  a: '2'\n  b: true", 5, "etcd_extra_args.b must be a string; put it in quotes"),
         ("cluster_feature_gates: {Some: perhaps}", 3, "cluster_feature_gates.Some must be true or false"),
         ("pki_key_type: rsa-2049", 3, "did you mean 'rsa-2048'"),
         ("etcd_data_dir: var/lib", 3, "absolute path"),
-        ("etcd_data_dir: /home/etcd", 3, "etcd_data_dir must not be in /home, which etcd's service does not see"),
+        ("etcd_data_dir: /home/etcd", 3, "etcd_data_dir must not be in /home, which the etcd service cannot"),
         ("etcd_data_dir: /tmp", 3, "must not be in /tmp"),
         ("etcd_heartbeat_interval_ms: 300", 3, "at least 5 times"),
-        ("etcd_auto_compaction_retention: soon", 3, "as 8h or 30m"),
+        ("etcd_auto_compaction_retention: soon", 3, "8h or 30m"),
         ("kube_apiserver_audit_policy: none", 3, "kind: Policy"),
         ("cluster_dns_domain: '{{ x_domain }}'", 3, "'x_domain' is undefined"),
         ("cluster_dns_domain: !vault |\n  abc", 3, "encrypted with ansible-vault"),
@@ -160,11 +164,11 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
         ("ansible_connection: local", 3, "'local' is not one of ssh, smart"),
         ("ansible_port: 70000", 3, "ansible_port must be less than or equal to 65535"),
         ("ansible_port: ssh", 3, "ansible_port must be a whole number"),
-        ("cluster_extra_sans: k8s.example.org", 3, "must be a list, as [k8s.example.org]"),
-        ("cluster_extra_sans: {a: b}", 3, "must be a list, as [k8s.example.org, 203.0.113.7]"),
-        ("kubelet_config: {failSwapOn: 'false'}", 3, "the text 'false' in failSwapOn; write false, without quotes"),
-        ("kube_proxy_config: {featureGates: {Some: 'True'}}", 3, "the text 'True' in Some; write true"),
-        ("kube_scheduler_extra_args: v=3", 3, 'must be a mapping, as {"v": "3"}'),
+        ("cluster_extra_sans: k8s.example.org", 3, "must be a list, for example [k8s.example.org]"),
+        ("cluster_extra_sans: {a: b}", 3, "must be a list, for example [k8s.example.org, 203.0.113.7]"),
+        ("kubelet_config: {failSwapOn: 'false'}", 3, "the string 'false' in failSwapOn; write false, without quotes"),
+        ("kube_proxy_config: {featureGates: {Some: 'True'}}", 3, "the string 'True' in Some; write true"),
+        ("kube_scheduler_extra_args: v=3", 3, 'must be a mapping, for example {"v": "3"}'),
         ("cluster_feature_gates: {some: true}", 3, "SomeFeature: true"),
         ('ansible_ssh_common_args: "-o \'x"', 3, "No closing quotation"),
         ("ansible_ssh_private_key_file: '{{ x_key }}'", 3, "'x_key' is undefined"),
@@ -179,17 +183,17 @@ def test_an_invalid_variable_is_named_with_its_line(write: Write, variables: str
 @cases(
     ("endpoint", "hosts", "text"),
     [
-        ("192.0.2.12", HOSTS, "is cp2 itself; the load balancers need an address of its own"),
+        ("192.0.2.12", HOSTS, "is cp2 itself; the load balancers need an unused address"),
         ("192.0.2.21:6443", HOSTS, "is lb1 itself"),
-        ("api.example.org", HOSTS, "must be the IPv4 address the load balancers share"),
-        ("192.0.2.100:0", HOSTS, "a port is 1 to 65535"),
-        ("192.0.2.100:https", HOSTS, "a port is 1 to 65535"),
+        ("api.example.org", HOSTS, "must be an IPv4 address, the load balancers' VIP"),
+        ("192.0.2.100:0", HOSTS, "must be between 1 and 65535"),
+        ("192.0.2.100:https", HOSTS, "must be between 1 and 65535"),
         ("'2001:db8::1'", HOSTS, "IPv6 is not supported"),
         ("'[2001:db8::1]:6443'", HOSTS, "IPv6 is not supported"),
-        ("https://192.0.2.100:6443/", HOSTS, "leave out what a URL has, as https://; write 192.0.2.100:6443"),
-        ("192.0.2.100:6443/", HOSTS, "leave out what a URL has"),
-        ("192.0.2.300", HOSTS, "neither an IPv4 address nor a name"),
-        ("192.0.2.13", HOSTS.split("    load_balancer")[0], "nothing would answer when that node is down"),
+        ("https://192.0.2.100:6443/", HOSTS, "omit the URL's scheme and path, and write 192.0.2.100:6443"),
+        ("192.0.2.100:6443/", HOSTS, "omit the URL's scheme and path"),
+        ("192.0.2.300", HOSTS, "neither an IPv4 address nor a DNS name"),
+        ("192.0.2.13", HOSTS.split("    load_balancer")[0], "the API would be down whenever that node is"),
         ("cp1", HOSTS.split("    load_balancer")[0], "is cp1 itself"),
         ("192.0.2.11:8443", ONE, "serves the API on port 6443"),
     ],
@@ -212,24 +216,24 @@ def test_without_load_balancers_a_single_node_may_be_its_own_endpoint(write: Wri
             "        cp3: {ansible_host: 192.0.2.13}\n",
             "".join(f"        cp{n}: {{ansible_host: 192.0.2.1{n}}}\n" for n in range(3, 9)),
             12,
-            "has 8 hosts; use 1, 3, 5 or 7",
+            "has 8 hosts; use 1, 3, 5, or 7",
         ),
         ("    control_plane:", "    control_plan:", 3, "unknown group 'control_plan'; did you mean 'control_plane'?"),
         (
             "      hosts:\n        cp1",
             "      host:\n        cp1",
             4,
-            "all.children.control_plane.host is unknown: a group holds hosts",
+            "all.children.control_plane.host is unknown; a group can have only hosts",
         ),
         ("192.0.2.13", "192.0.2.11", 7, "cp1 and cp3 have the same address 192.0.2.11"),
         ("192.0.2.13", "cp3.example.org", 7, "set node_address"),
-        ("{ansible_host: 192.0.2.13}", "", 7, "cp3 has no IPv4 address: set ansible_host"),
-        ("{ansible_host: 192.0.2.13}", "192.0.2.13", 7, "must be a mapping, as cp3: {ansible_host: ADDRESS}"),
-        ("192.0.2.13", "2001:db8::13", 7, "no IPv4 address"),
-        ("cp3: {ansible_host: 192.0.2.13}", "192.0.2.13:", 7, "needs a name, as cp1: {ansible_host: 192.0.2.13}"),
-        ("192.0.2.13}", "192.0.2.13, ip: 10.0.0.13}", 7, "where the other nodes reach cp3 is node_address"),
+        ("{ansible_host: 192.0.2.13}", "", 7, "cp3 has no IPv4 address; set ansible_host"),
+        ("{ansible_host: 192.0.2.13}", "192.0.2.13", 7, "must be a mapping, for example cp3: {ansible_host: ADDRESS}"),
+        ("192.0.2.13", "2001:db8::13", 7, "not an IPv4 address"),
+        ("cp3: {ansible_host: 192.0.2.13}", "192.0.2.13:", 7, "for example cp1: {ansible_host: 192.0.2.13}"),
+        ("192.0.2.13}", "192.0.2.13, ip: 10.0.0.13}", 7, "use node_address for the address at which"),
         ("192.0.2.13}", "192.0.2.12, node_address: 198.51.100.3}", 7, "same ansible_host and ansible_port"),
-        ("cp3:", "CP_3:", 7, "cannot name a node"),
+        ("cp3:", "CP_3:", 7, "not a valid node name"),
         ("cp3:", "cp2:", 7, "duplicate mapping key 'cp2'"),
         ("lb2: {ansible_host: 192.0.2.22}", "cp3: {}", 7, "cp3 is in two groups"),
     ],
@@ -242,12 +246,12 @@ def test_an_invalid_host_is_named_with_its_line(write: Write, old: str, new: str
 
 def test_an_inventory_needs_a_control_plane_node(write: Write) -> None:
     (found,) = problems(write("all: {children: {masters: {hosts: {cp1: }}, worker: {hosts: {wk1: }}}}\n"))
-    assert found == "hosts.yml: group 'control_plane' has no host (there are masters, worker); it needs 1, 3, 5 or 7"
+    assert found == "hosts.yml: group 'control_plane' has no hosts (groups: masters, worker); it needs 1, 3, 5, or 7"
 
 
 def test_a_list_of_hosts_is_refused_with_the_way_to_write_it(write: Write) -> None:
     (found,) = problems(write("all: {children: {control_plane: {hosts: [cp1]}}}\n"))
-    assert found.endswith("control_plane.hosts must be a mapping, as cp1: {ansible_host: ADDRESS}")
+    assert found.endswith("control_plane.hosts must be a mapping, for example cp1: {ansible_host: ADDRESS}")
 
 
 @pytest.mark.parametrize("hosts", ["", "- cp1\n", "cp1\n", "---\n---\n", "\0"])
@@ -319,8 +323,8 @@ def test_a_variable_of_one_role_may_be_set_for_its_nodes_alone(write: Write) -> 
 def test_files_that_ansible_would_ignore_are_reported(write: Write) -> None:
     where = write(group_vars__control_plan="pki_leaf_days: 90\n", group_vars__all__x="cluster_name: other\n")
     assert problems(where) == [
-        "group_vars/all.yml: Ansible does not read it, because the directory all is beside it; move it there",
-        "group_vars/control_plan.yml: belongs to no group; did you mean 'control_plane'?",
+        "group_vars/all.yml: Ansible ignores this file because the directory all exists; move it into that directory",
+        "group_vars/control_plan.yml: matches no group; did you mean 'control_plane'?",
     ]
 
 
@@ -372,16 +376,18 @@ def test_an_unknown_name_is_refused_with_the_known_ones(home: Path) -> None:
         with pytest.raises(UsageError) as caught:
             load_inventory(name)
         assert caught.value.code is Exit.USAGE
-    with pytest.raises(UsageError, match="there is no inventory 'nowhere'") as caught:
+    with pytest.raises(UsageError, match="cannot find the inventory 'nowhere'") as caught:
         load_inventory("nowhere")
-    assert caught.value.hint == "Under ./inventories: prod. Labs: t1. Write a new one: cpkit init NAME --help"
+    assert (
+        caught.value.hint == "Under ./inventories: prod. Labs: t1. To create an inventory, see: cpkit init NAME --help"
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "text", "hint"),
     [
-        ("hosts.ini", "[control_plane]\ncp1 ansible_host=192.0.2.11\n", "cpkit reads YAML. Convert hosts.ini: "),
-        ("hosts", "# ours\n[control_plane]\ncp1 ansible_host=192.0.2.11\n", "cpkit reads YAML. Convert hosts: "),
+        ("hosts.ini", "[control_plane]\ncp1 ansible_host=192.0.2.11\n", "cpkit reads only YAML. Convert hosts.ini: "),
+        ("hosts", "# ours\n[control_plane]\ncp1 ansible_host=192.0.2.11\n", "cpkit reads only YAML. Convert hosts: "),
         (
             "inventory.py",
             """#!/usr/bin/env python3
@@ -389,7 +395,7 @@ import json
 hosts = {"cp1": {"ansible_host": "192.0.2.11"}}
 print(json.dumps({"control_plane": {"hosts": ["cp1"]}, "_meta": {"hostvars": hosts}}))
 """,
-            "cpkit runs no dynamic inventory. Save what it finds: ",
+            "cpkit does not run dynamic inventories. Save its output: ",
         ),
     ],
 )
@@ -401,7 +407,7 @@ def test_another_inventory_is_refused_with_the_command_that_converts_it(
     (home / "old one" / name).chmod(0o755 if text.startswith("#!") else 0o644)
     variables = home / "old one" / "group_vars" / "all.yml"
     variables.write_text(VARIABLES)
-    with pytest.raises(UsageError, match=r"holds no hosts\.yml") as caught:
+    with pytest.raises(UsageError, match=r"contains no hosts\.yml") as caught:
         load_inventory(home / "old one")
     with pytest.raises(UsageError, match="cannot read") as of_file:
         load_inventory(home / "old one" / name)
@@ -419,13 +425,13 @@ def test_a_hosts_file_with_another_name_is_named(home: Path) -> None:
     (folder / "hosts.yml").rename(folder / "inventory.yml")
     with pytest.raises(UsageError) as caught:
         load_inventory(folder)
-    assert caught.value.hint == f"Name the file: -i {folder}/inventory.yml"
+    assert caught.value.hint == f"Pass the file itself: -i {folder}/inventory.yml"
     assert load_inventory(folder / "inventory.yml").name == "prod"
 
 
 def test_the_configuration_of_an_inventory_plugin_is_refused(write: Write) -> None:
     (found,) = problems(write("plugin: amazon.aws.aws_ec2\nregions: [eu-1]\n"))
-    assert "cpkit runs no dynamic inventory; save what it finds: ansible-inventory -i" in found
+    assert "cpkit does not run dynamic inventories; save its output: ansible-inventory -i" in found
 
 
 def test_the_become_password_is_not_printed(write: Write) -> None:

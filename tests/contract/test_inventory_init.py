@@ -153,7 +153,7 @@ def test_a_new_cluster_with_an_even_number_of_nodes_is_refused(
     nodes = rf"\1a: {{ansible_host: 127.0.0.2, {closed}\1b: {{ansible_host: 127.0.0.3, {closed}"
     hosts.write_text(re.sub(r"^( *)a: .*\n", nodes, hosts.read_text(), flags=re.MULTILINE))
     assert len(load_inventory("prod").control_plane) == 2
-    with pytest.raises(UsageError, match="2 control-plane nodes are no safer than 1: etcd needs 2 of them"):
+    with pytest.raises(UsageError, match="2 control-plane nodes are no safer than 1: etcd quorum needs 2 of them"):
         run("-i", "prod", "--yes", app=bootstrap_app)
 
 

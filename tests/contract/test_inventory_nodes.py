@@ -76,7 +76,7 @@ def test_a_new_address_changes_nothing_else(hosts: Path) -> None:
     text, cluster = with_address(hosts, "cp1", "192.0.2.31")
     assert text == HOSTS.replace("192.0.2.11", "192.0.2.31")
     assert cluster.control_plane[0].ssh.host == "192.0.2.31"
-    with pytest.raises(UsageError, match="more variables than its address"):
+    with pytest.raises(UsageError, match="variables other than its address"):
         with_address(hosts, "cp2", "192.0.2.32")
 
 
@@ -92,8 +92,8 @@ def test_a_link_to_a_hosts_file_stays_one(hosts: Path) -> None:
     ("nodes", "message"),
     [
         ({"cp4": "192.0.2.11"}, "same address"),
-        ({"cp4": "cp4.example.org"}, "no IPv4 address"),
-        ({"CP_4": "192.0.2.14"}, "cannot name a node"),
+        ({"cp4": "cp4.example.org"}, "not an IPv4 address"),
+        ({"CP_4": "192.0.2.14"}, "not a valid node name"),
         ({"lb1": "192.0.2.14"}, "in two groups"),
         ({f"cp{n}": f"192.0.2.1{n}" for n in range(4, 9)}, "etcd slows down beyond 7"),
     ],
@@ -117,7 +117,7 @@ def test_an_invalid_cluster_is_refused_before_anything_is_written(
 def test_hosts_on_one_line_are_left_to_the_user(hosts: Path, line: str) -> None:
     hosts.write_text(f"all:\n  children:\n{line}    load_balancer: {{hosts: {{lb1: {{ansible_host: 192.0.2.21}}}}}}\n")
     before = hosts.read_text()
-    with pytest.raises(UsageError, match="not written one a line"):
+    with pytest.raises(UsageError, match="not listed one per line"):
         with_nodes(hosts, {"cp4": "192.0.2.14"})
     assert hosts.read_text() == before
 
@@ -163,7 +163,7 @@ all:
     assert without_nodes(hosts, frozenset({"cp2"})) == racks.replace(
         "            cp2: {ansible_host: 192.0.2.12}\n", ""
     )
-    with pytest.raises(UsageError, match="cannot change the hosts of control_plane"):  # in which rack is it?
+    with pytest.raises(UsageError, match="cannot edit the group control_plane"):  # in which rack is it?
         with_nodes(hosts, {"cp4": "192.0.2.14"})
 
 

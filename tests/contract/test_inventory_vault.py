@@ -61,4 +61,4 @@ def test_an_encrypted_value_is_not_in_a_message(home: Path) -> None:
     with (home / "prod/group_vars/all/10.yml").open("a") as file:
         file.write("cluster_dns_domain: '{{ x_token }} {{ x_token }}'\n")
     done = run(home, "cpkit", "inventory", "-i", "./prod", ANSIBLE_VAULT_PASSWORD_FILE="password")
-    assert "'******** ********' is no DNS name" in done.stderr
+    assert "'******** ********' is not a valid DNS name" in done.stderr

@@ -87,7 +87,7 @@ def test_a_private_key_instead_of_a_recipient(inventory: Path, check_refusal: Re
 def test_a_private_key_instead_of_a_path(inventory: Path, check_refusal: Refusal, key: str) -> None:
     words = ("backup", "etcd", "-i", str(inventory), "--store", str(inventory / "store"), "--recipients-file", key)
     check_refusal(*words, named="Error: ")
-    check_refusal("health", "-i", key, named="no inventory")
+    check_refusal("health", "-i", key, named="cannot find the inventory")
 
 
 def test_a_mistyped_url_of_a_mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check_refusal: Refusal) -> None:

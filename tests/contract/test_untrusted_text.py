@@ -176,7 +176,7 @@ texts = st.lists(st.sampled_from(PIECES), max_size=5).map("".join)
 )
 @given(st.dictionaries(texts, texts | st.lists(texts) | st.dictionaries(texts, texts), min_size=10))
 def test_any_text_is_read_back_as_it_was_written(config):
-    request = InitRequest("prod", CP1_ONLY, (), "192.0.2.100", found={"kubelet_config": config})
+    request = InitRequest("prod", CP1_ONLY, (), "192.0.2.100", adopted={"kubelet_config": config})
     assert draft_inventory(request).spec.kubelet_config == config
 
 
@@ -188,7 +188,7 @@ def test_a_destination_is_never_an_option_of_ssh(field):
 
 def test_an_inventory_cannot_give_ansible_an_option_as_a_host():
     with pytest.raises(UsageError, match="ansible_host"):
-        draft_inventory(InitRequest("prod", (("cp1", "-v"),), (), "192.0.2.100", inside={"cp1": "192.0.2.11"}))
+        draft_inventory(InitRequest("prod", (("cp1", "-v"),), (), "192.0.2.100", node_addresses={"cp1": "192.0.2.11"}))
 
 
 def test_a_path_from_a_manifest_is_never_an_option():

@@ -244,7 +244,7 @@ def test_an_audit_policy_is_kept_whole_and_never_a_template() -> None:
     assert len(found.lost) == 1
     policy += "# {{ 1 + 1 }}"
     found = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
-    request = InitRequest("prod", (("cp1", "10.203.2.11"),), (), "10.203.2.100", found=found.values)
+    request = InitRequest("prod", (("cp1", "10.203.2.11"),), (), "10.203.2.100", adopted=found.values)
     assert draft_inventory(request).spec.kube_apiserver_audit_policy == policy
 
 
@@ -267,7 +267,7 @@ def test_an_old_cluster_with_the_endpoint_on_a_node_gives_a_valid_inventory() ->
     settings = settings_of(machines, CLUSTER)
     hosts = (("cp1", "203.0.113.1"), ("cp2", "10.203.2.12"))
     request = InitRequest(
-        "prod", hosts, (), endpoint_of(old, CLUSTER), inside={"cp1": "10.203.2.11"}, found=settings.values
+        "prod", hosts, (), endpoint_of(old, CLUSTER), node_addresses={"cp1": "10.203.2.11"}, adopted=settings.values
     )
     cluster = draft_inventory(request)
     assert [(node.ssh.host, node.address) for node in cluster.control_plane[:1]] == [("203.0.113.1", "10.203.2.11")]

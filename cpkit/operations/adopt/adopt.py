@@ -68,8 +68,8 @@ def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoptio
         endpoint=UNKNOWN,
         user=request.user,
         key=request.key,
-        inside={name: UNKNOWN},
-        found=connection,
+        node_addresses={name: UNKNOWN},
+        adopted=connection,
     )
     require_free(draft)
     (node,) = draft_inventory(draft).with_sudo_password(request.sudo_password).control_plane
@@ -104,8 +104,8 @@ def adopt(request: AdoptRequest, progress: Progress = lambda _: None) -> Adoptio
         control_plane=tuple((other, ssh_hosts[other]) for other in nodes),
         workers=tuple((peer.name, peer.address) for peer in cluster.nodes if peer.name not in nodes and _linux(peer)),
         endpoint=endpoint,
-        inside=inside,
-        found={**connection, **settings.values},
+        node_addresses=inside,
+        adopted={**connection, **settings.values},
     )
     undone, notes = undone_by_upgrade(machines), tuple(notes_on(machines, cluster, inventory, time.time()))
     if request.dry_run:
@@ -142,7 +142,7 @@ def notes_on(
     machines: Mapping[str, Machine], cluster: FoundCluster, inventory: InitRequest, now: float
 ) -> Iterator[str]:
     """Yield what the cluster's administrator should know about the adoption."""
-    external = inventory.found.get("cluster_external_etcd")
+    external = inventory.adopted.get("cluster_external_etcd")
     if external:
         yield "etcd is external: cpkit checks and backs it up, but does not restore, upgrade, or renew certificates"
     yield from _notes_on_etcd(machines, len(external or machines))
