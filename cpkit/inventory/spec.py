@@ -134,382 +134,305 @@ class ClusterSpec(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     cluster_name: Annotated[
-        Name,
-        Field(description="Cluster name. Also used in the etcd cluster token."),
-        Hint("use 1 to 53 lowercase letters, digits, and hyphens, with no hyphen at either end"),
-        UsedBy("node"),
-    ]
+        Name, Hint("use 1 to 53 lowercase letters, digits, and hyphens, with no hyphen at either end"), UsedBy("node")
+    ] = Field(description="Cluster name. Also used in the etcd cluster token.")
     cluster_endpoint: Annotated[
-        str,
-        AfterValidator(lambda text: parse_endpoint(text) and text),
-        Field(
-            description="API endpoint for all clients, as HOST or HOST:PORT. With load balancers, HOST is their "
-            "virtual IP (VIP)."
-        ),
-        UsedBy("load_balancer pki"),
-    ]
-    cluster_layout: Annotated[
-        Literal["cpkit", "kubeadm", "kubespray"],
-        Field(
-            description="Tool that manages the control plane. `cpkit adopt` sets this for kubeadm and Kubespray "
-            "clusters."
-        ),
-    ] = "cpkit"
-    cluster_kubernetes_version: Annotated[
-        str, Field(validate_default=True, description="Kubernetes version, for example 1.36.3."), UsedBy("artifacts")
-    ] = ""
+        str, AfterValidator(lambda text: parse_endpoint(text) and text), UsedBy("load_balancer pki")
+    ] = Field(
+        description="API endpoint for all clients, as HOST or HOST:PORT. With load balancers, HOST is their "
+        "virtual IP (VIP)."
+    )
+    cluster_layout: Literal["cpkit", "kubeadm", "kubespray"] = Field(
+        default="cpkit",
+        description="Tool that manages the control plane. `cpkit adopt` sets this for kubeadm and Kubespray clusters.",
+    )
+    cluster_kubernetes_version: Annotated[str, UsedBy("artifacts")] = Field(
+        default="", validate_default=True, description="Kubernetes version, for example 1.36.3."
+    )
     cluster_emulated_version: Annotated[
-        str,
-        BeforeValidator(minor_text),
-        Field(
-            description="Minor version that Kubernetes emulates until an upgrade is finalized. Empty disables "
-            "emulation.",
-            examples=["1.35"],
-        ),
-        UsedBy("kube_apiserver kube_controller_manager kube_scheduler"),
-    ] = ""
-    cluster_etcd_version: Annotated[
-        str,
-        Field(
-            description="etcd version. `auto` selects the version that ships with the Kubernetes patch release. Empty "
-            "selects the version that first shipped with the Kubernetes minor version."
-        ),
-        UsedBy("artifacts"),
-    ] = ""
-    cluster_external_etcd: Annotated[
-        dict[Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]],
-        Field(
-            description="Members of an adopted cluster's external etcd, mapped to their advertised client URLs. A "
-            "member that runs on a node uses that node's name.",
-            examples=[{"etcd1": "https://192.0.2.41:2379"}],
-        ),
-    ] = {}
+        str, BeforeValidator(minor_text), UsedBy("kube_apiserver kube_controller_manager kube_scheduler")
+    ] = Field(
+        default="",
+        description="Minor version that Kubernetes emulates until an upgrade is finalized. Empty disables emulation.",
+        examples=["1.35"],
+    )
+    cluster_etcd_version: Annotated[str, UsedBy("artifacts")] = Field(
+        default="",
+        description="etcd version. `auto` selects the version that ships with the Kubernetes patch release. Empty "
+        "selects the version that first shipped with the Kubernetes minor version.",
+    )
+    cluster_external_etcd: dict[
+        Annotated[str, AfterValidator(node_name)], Annotated[str, AfterValidator(member_url)]
+    ] = Field(
+        default={},
+        description="Members of an adopted cluster's external etcd, mapped to their advertised client URLs. A "
+        "member that runs on a node uses that node's name.",
+        examples=[{"etcd1": "https://192.0.2.41:2379"}],
+    )
     cluster_service_cidr: Annotated[
         IPv4Network,
         BeforeValidator(network_text),
         AfterValidator(lambda network: require_prefix(network, _SERVICE_PREFIXES)),
-        Field(description="Service CIDR, from which Services get their cluster IPs."),
         UsedBy("kube_apiserver"),
-    ] = IPv4Network("10.96.0.0/12")
+    ] = Field(
+        default=IPv4Network("10.96.0.0/12"), description="Service CIDR, from which Services get their cluster IPs."
+    )
     cluster_pod_cidr: Annotated[
         IPv4Network,
         BeforeValidator(network_text),
         AfterValidator(lambda network: require_prefix(network, _POD_PREFIXES)),
-        Field(description="Pod CIDR, from which Pods get their IP addresses."),
         UsedBy("kube_proxy pod_network"),
-    ] = IPv4Network("10.244.0.0/16")
-    cluster_pod_network: Annotated[
-        Literal["flannel", "none"],
-        Field(description="CNI plugin for Pod networking. Use `none` to install your own."),
-        UsedBy("containerd pod_network"),
-    ] = "flannel"
-    cluster_pod_mtu: Annotated[
-        int,
-        Field(
-            ge=576,
-            le=65535,
-            description="MTU of the Pod network. Because of VXLAN overhead, it must be at least 50 bytes below the MTU "
-            "of the host network.",
-        ),
-        UsedBy("pod_network"),
-    ] = 1450
-    cluster_network_policy: Annotated[
-        bool,
-        Field(description="Whether to enforce NetworkPolicies. Applies only with flannel."),
-        UsedBy("network_policy"),
-    ] = False
-    cluster_metrics_server: Annotated[
-        bool, Field(description="Whether to run metrics-server, for `kubectl top` and autoscaling.")
-    ] = False
-    cluster_metrics_relay: Annotated[
-        bool,
-        Field(description="Whether nodes relay the metrics of their components to an authorized Prometheus."),
-        UsedBy("metrics_relay"),
-    ] = False
-    cluster_timeout_scale: Annotated[
-        int,
-        Field(
-            ge=1,
-            le=100,
-            description="Multiplier for how long cpkit waits for services and nodes. Increase it for slow hosts.",
-        ),
-    ] = 1
+    ] = Field(default=IPv4Network("10.244.0.0/16"), description="Pod CIDR, from which Pods get their IP addresses.")
+    cluster_pod_network: Annotated[Literal["flannel", "none"], UsedBy("containerd pod_network")] = Field(
+        default="flannel", description="CNI plugin for Pod networking. Use `none` to install your own."
+    )
+    cluster_pod_mtu: Annotated[int, UsedBy("pod_network")] = Field(
+        default=1450,
+        ge=576,
+        le=65535,
+        description="MTU of the Pod network. Because of VXLAN overhead, it must be at least 50 bytes below the MTU "
+        "of the host network.",
+    )
+    cluster_network_policy: Annotated[bool, UsedBy("network_policy")] = Field(
+        default=False, description="Whether to enforce NetworkPolicies. Applies only with flannel."
+    )
+    cluster_metrics_server: bool = Field(
+        default=False, description="Whether to run metrics-server, for `kubectl top` and autoscaling."
+    )
+    cluster_metrics_relay: Annotated[bool, UsedBy("metrics_relay")] = Field(
+        default=False, description="Whether nodes relay the metrics of their components to an authorized Prometheus."
+    )
+    cluster_timeout_scale: int = Field(
+        default=1,
+        ge=1,
+        le=100,
+        description="Multiplier for how long cpkit waits for services and nodes. Increase it for slow hosts.",
+    )
     cluster_dns_domain: Annotated[
-        str,
-        AfterValidator(dns_name),
-        Field(description="Cluster DNS domain."),
-        UsedBy("cluster_addons kube_apiserver kubelet pki"),
-    ] = "cluster.local"
-    cluster_extra_sans: Annotated[
-        tuple[San, ...],
-        Field(
-            description="Additional DNS names and IP addresses (SANs) for the API server certificate.",
-            examples=[["k8s.example.org", "203.0.113.7"]],
-        ),
-        UsedBy("pki"),
-    ] = ()
+        str, AfterValidator(dns_name), UsedBy("cluster_addons kube_apiserver kubelet pki")
+    ] = Field(default="cluster.local", description="Cluster DNS domain.")
+    cluster_extra_sans: Annotated[tuple[San, ...], UsedBy("pki")] = Field(
+        default=(),
+        description="Additional DNS names and IP addresses (SANs) for the API server certificate.",
+        examples=[["k8s.example.org", "203.0.113.7"]],
+    )
     cluster_feature_gates: Annotated[
         Gates,
-        Field(description="Feature gates for all Kubernetes components.", examples=[{"SomeFeature": True}]),
         Hint("write feature gates in CamelCase, for example SomeFeature: true"),
         UsedBy("kube_apiserver kube_controller_manager kube_proxy kube_scheduler kubelet"),
-    ] = {}
+    ] = Field(default={}, description="Feature gates for all Kubernetes components.", examples=[{"SomeFeature": True}])
 
-    artifacts_source: Annotated[
-        str,
-        Field(
-            description="Download source for binaries: `auto`, or the directory, tar file, or URL of a mirror or "
-            "bundle.",
-            examples=["https://mirror.example.org/kubernetes", "/srv/cpkit-bundle"],
-        ),
-    ] = "auto"
+    artifacts_source: str = Field(
+        default="auto",
+        description="Download source for binaries: `auto`, or the directory, tar file, or URL of a mirror or bundle.",
+        examples=["https://mirror.example.org/kubernetes", "/srv/cpkit-bundle"],
+    )
 
-    pki_key_type: Annotated[
-        Literal["ecdsa-p256", "rsa-2048", "rsa-3072", "rsa-4096"],
-        Field(description="Key algorithm for all private keys."),
-    ] = "ecdsa-p256"
-    pki_ca_days: Annotated[
-        int, Field(ge=1, le=36500, description="Validity period of the cluster, etcd, and front-proxy CAs, in days.")
-    ] = 3650
-    pki_leaf_days: Annotated[
-        int, Field(ge=1, le=3650, description="Validity period of the certificates that the CAs issue, in days.")
-    ] = 365
+    pki_key_type: Literal["ecdsa-p256", "rsa-2048", "rsa-3072", "rsa-4096"] = Field(
+        default="ecdsa-p256", description="Key algorithm for all private keys."
+    )
+    pki_ca_days: int = Field(
+        default=3650, ge=1, le=36500, description="Validity period of the cluster, etcd, and front-proxy CAs, in days."
+    )
+    pki_leaf_days: int = Field(
+        default=365, ge=1, le=3650, description="Validity period of the certificates that the CAs issue, in days."
+    )
 
     etcd_data_dir: Annotated[
         str,
-        Field(pattern=r"^(/[\w@+-][\w.@+-]*)+/?$", description="etcd data directory."),
+        Field(pattern=r"^(/[\w@+-][\w.@+-]*)+/?$"),
         AfterValidator(data_directory),
         Hint("write an absolute path without spaces"),
-    ] = "/var/lib/etcd"
-    etcd_quota_backend_bytes: Annotated[
-        int,
-        Field(
-            ge=16 << 20,
-            le=16 << 30,
-            description="etcd database quota in bytes. etcd rejects writes when the database reaches this size.",
-        ),
-    ] = 8 << 30
+    ] = Field(default="/var/lib/etcd", description="etcd data directory.")
+    etcd_quota_backend_bytes: int = Field(
+        default=8 << 30,
+        ge=16 << 20,
+        le=16 << 30,
+        description="etcd database quota in bytes. etcd rejects writes when the database reaches this size.",
+    )
     etcd_auto_compaction_retention: Annotated[
-        str,
-        Field(
-            pattern=r"^([0-9]+|([0-9]+(\.[0-9]+)?(h|m|s))+)$",
-            description="How much history etcd's auto-compaction keeps. The API server also compacts every 5 minutes.",
-        ),
-        Hint("write a number of hours or a duration, for example 8h or 30m"),
-    ] = "8h"
-    etcd_heartbeat_interval_ms: Annotated[
-        int, Field(ge=10, le=10000, description="Raft heartbeat interval in milliseconds.")
-    ] = 100
-    etcd_election_timeout_ms: Annotated[
-        int,
-        Field(
-            ge=50,
-            le=50000,
-            description="Raft election timeout in milliseconds. Must be at least 5 times the heartbeat interval.",
-        ),
-    ] = 1000
-    etcd_extra_args: Annotated[
-        Flags, Field(description="Additional flags for etcd.", examples=[{"snapshot-count": "20000"}])
-    ] = {}
+        str, Hint("write a number of hours or a duration, for example 8h or 30m")
+    ] = Field(
+        default="8h",
+        pattern=r"^([0-9]+|([0-9]+(\.[0-9]+)?(h|m|s))+)$",
+        description="How much history etcd's auto-compaction keeps. The API server also compacts every 5 minutes.",
+    )
+    etcd_heartbeat_interval_ms: int = Field(
+        default=100, ge=10, le=10000, description="Raft heartbeat interval in milliseconds."
+    )
+    etcd_election_timeout_ms: int = Field(
+        default=1000,
+        ge=50,
+        le=50000,
+        description="Raft election timeout in milliseconds. Must be at least 5 times the heartbeat interval.",
+    )
+    etcd_extra_args: Flags = Field(
+        default={}, description="Additional flags for etcd.", examples=[{"snapshot-count": "20000"}]
+    )
 
-    kube_apiserver_extra_args: Annotated[
-        Flags,
-        Field(description="Additional flags for kube-apiserver.", examples=[{"audit-log-maxage": "90", "v": "3"}]),
-    ] = {}
-    kube_apiserver_audit_policy: Annotated[
-        str,
-        AfterValidator(audit_policy),
-        Field(description="Audit policy, as YAML text. Replaces cpkit's default policy."),
-    ] = ""
+    kube_apiserver_extra_args: Flags = Field(
+        default={}, description="Additional flags for kube-apiserver.", examples=[{"audit-log-maxage": "90", "v": "3"}]
+    )
+    kube_apiserver_audit_policy: Annotated[str, AfterValidator(audit_policy)] = Field(
+        default="", description="Audit policy, as YAML text. Replaces cpkit's default policy."
+    )
     kube_apiserver_authentication: Annotated[
-        tuple[Annotated[dict[str, Any], AfterValidator(authenticator)], ...],
-        AfterValidator(authenticators),
-        Field(
-            description="OIDC issuers for user authentication. Each entry has the format of a `jwt` item in a "
-            "Kubernetes AuthenticationConfiguration.",
-            examples=[[AUTHENTICATOR]],
-        ),
-    ] = ()
+        tuple[Annotated[dict[str, Any], AfterValidator(authenticator)], ...], AfterValidator(authenticators)
+    ] = Field(
+        default=(),
+        description="OIDC issuers for user authentication. Each entry has the format of a `jwt` item in a "
+        "Kubernetes AuthenticationConfiguration.",
+        examples=[[AUTHENTICATOR]],
+    )
     kube_apiserver_earlier_issuers: Annotated[
         tuple[Annotated[Line, Field(min_length=1)], ...],
-        Field(
-            description="Additional issuers whose service account tokens are accepted.",
-            examples=[["https://kubernetes.default.svc"]],
-        ),
         Hint("write each issuer as it appears in tokens, for example https://kubernetes.default.svc"),
-    ] = ()
-    kube_apiserver_earlier_keys: Annotated[
-        tuple[Annotated[str, AfterValidator(public_key)], ...],
-        Field(
-            description="Additional public keys, in PEM format, for verifying service account tokens.",
-            examples=[["{{ lookup('file', inventory_dir ~ '/earlier-sa.pub') }}"]],
-        ),
-    ] = ()
-    kube_controller_manager_extra_args: Annotated[
-        Flags,
-        Field(description="Additional flags for kube-controller-manager.", examples=[{"node-monitor-period": "2s"}]),
-    ] = {}
-    kube_scheduler_extra_args: Annotated[
-        Flags, Field(description="Additional flags for kube-scheduler.", examples=[{"v": "3"}])
-    ] = {}
+    ] = Field(
+        default=(),
+        description="Additional issuers whose service account tokens are accepted.",
+        examples=[["https://kubernetes.default.svc"]],
+    )
+    kube_apiserver_earlier_keys: tuple[Annotated[str, AfterValidator(public_key)], ...] = Field(
+        default=(),
+        description="Additional public keys, in PEM format, for verifying service account tokens.",
+        examples=[["{{ lookup('file', inventory_dir ~ '/earlier-sa.pub') }}"]],
+    )
+    kube_controller_manager_extra_args: Flags = Field(
+        default={},
+        description="Additional flags for kube-controller-manager.",
+        examples=[{"node-monitor-period": "2s"}],
+    )
+    kube_scheduler_extra_args: Flags = Field(
+        default={}, description="Additional flags for kube-scheduler.", examples=[{"v": "3"}]
+    )
 
-    containerd_provider: Annotated[
-        Literal["cpkit", "system"],
-        Field(
-            description="Source of containerd, runc, and the CNI plugins: cpkit's binaries or the distribution's "
-            "packages."
-        ),
-    ] = "cpkit"
-    containerd_images: Annotated[
-        tuple[Annotated[str, AfterValidator(image)], ...],
-        Field(
-            description="Images to preload on every node, so that nodes need no registry for them. They are "
-            "distributed like the binaries.",
-            examples=[["registry.example.org/app:1.2"]],
-        ),
-    ] = ()
+    containerd_provider: Literal["cpkit", "system"] = Field(
+        default="cpkit",
+        description="Source of containerd, runc, and the CNI plugins: cpkit's binaries or the distribution's packages.",
+    )
+    containerd_images: tuple[Annotated[str, AfterValidator(image)], ...] = Field(
+        default=(),
+        description="Images to preload on every node, so that nodes need no registry for them. They are "
+        "distributed like the binaries.",
+        examples=[["registry.example.org/app:1.2"]],
+    )
     containerd_registry_mirrors: Annotated[
-        Mirrors,
+        Mirrors, Hint("map registries to URLs, for example docker.io: https://mirror.example.org")
+    ] = Field(
+        default={},
+        description="Mirror URL for each registry. If a mirror is unreachable, containerd falls back to the "
+        "upstream registry.",
+        examples=[{"docker.io": "https://mirror.example.org"}],
+    )
+    containerd_registry_cas: Annotated[dict[Registry, Annotated[str, AfterValidator(authority)]], _REGISTRY_HINT] = (
         Field(
-            description="Mirror URL for each registry. If a mirror is unreachable, containerd falls back to the "
-            "upstream registry.",
-            examples=[{"docker.io": "https://mirror.example.org"}],
-        ),
-        Hint("map registries to URLs, for example docker.io: https://mirror.example.org"),
-    ] = {}
-    containerd_registry_cas: Annotated[
-        dict[Registry, Annotated[str, AfterValidator(authority)]],
-        Field(
+            default={},
             description="CA certificates for registries and mirrors, in PEM format, keyed by host.",
             examples=[{"registry.example.org": "{{ lookup('file', inventory_dir ~ '/registry-ca.crt') }}"}],
-        ),
-        _REGISTRY_HINT,
-    ] = {}
+        )
+    )
     containerd_registry_logins: Annotated[
-        dict[Registry, Annotated[dict[str, str], AfterValidator(login)]],
-        Field(
-            repr=False,
-            description="Credentials for registries and mirrors, keyed by host. Encrypt the passwords with Ansible "
-            "Vault.",
-            examples=[{"registry.example.org": {"username": "nodes", "password": "{{ x_vaulted_password }}"}}],
-        ),
-        _REGISTRY_HINT,
-    ] = {}
+        dict[Registry, Annotated[dict[str, str], AfterValidator(login)]], _REGISTRY_HINT
+    ] = Field(
+        default={},
+        repr=False,
+        description="Credentials for registries and mirrors, keyed by host. Encrypt the passwords with Ansible Vault.",
+        examples=[{"registry.example.org": {"username": "nodes", "password": "{{ x_vaulted_password }}"}}],
+    )
     containerd_http_proxy: Annotated[
-        str,
-        Field(
-            pattern=r"^(https?://[^\s\"'\\@]+)?$",
-            description="HTTP proxy for image pulls. If empty, containerd uses the proxy that systemd sets for all "
-            "services.",
-            examples=["http://proxy.example.org:3128"],
-        ),
-        Hint("write a URL without a password, for example http://proxy.example.org:3128"),
-    ] = ""
+        str, Hint("write a URL without a password, for example http://proxy.example.org:3128")
+    ] = Field(
+        default="",
+        pattern=r"^(https?://[^\s\"'\\@]+)?$",
+        description="HTTP proxy for image pulls. If empty, containerd uses the proxy that systemd sets for all "
+        "services.",
+        examples=["http://proxy.example.org:3128"],
+    )
     containerd_no_proxy: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9.:/*-]+$")], ...],
-        Field(
-            description="Registry host names, IP addresses, and CIDRs that bypass the proxy.",
-            examples=[["registry.example.org", ".intra.example.org"]],
-        ),
         Hint("write host names, IP addresses, or CIDRs, for example .example.org or 192.0.2.0/24"),
-    ] = ()
+    ] = Field(
+        default=(),
+        description="Registry host names, IP addresses, and CIDRs that bypass the proxy.",
+        examples=[["registry.example.org", ".intra.example.org"]],
+    )
 
-    kubelet_config: Annotated[
-        dict[str, Any],
-        AfterValidator(typed_fields),
-        Field(
-            description="Additional kubelet settings, as KubeletConfiguration fields.",
-            examples=[{"maxPods": 200, "systemReserved": {"memory": "500Mi"}}],
-        ),
-    ] = {}
-    kube_proxy_config: Annotated[
-        dict[str, Any],
-        AfterValidator(typed_fields),
-        Field(
-            description="Additional kube-proxy settings, as KubeProxyConfiguration fields.",
-            examples=[{"metricsBindAddress": "0.0.0.0:10249"}],
-        ),
-    ] = {}
+    kubelet_config: Annotated[dict[str, Any], AfterValidator(typed_fields)] = Field(
+        default={},
+        description="Additional kubelet settings, as KubeletConfiguration fields.",
+        examples=[{"maxPods": 200, "systemReserved": {"memory": "500Mi"}}],
+    )
+    kube_proxy_config: Annotated[dict[str, Any], AfterValidator(typed_fields)] = Field(
+        default={},
+        description="Additional kube-proxy settings, as KubeProxyConfiguration fields.",
+        examples=[{"metricsBindAddress": "0.0.0.0:10249"}],
+    )
 
-    kubeadm_upgrade_args: Annotated[
-        tuple[Annotated[str, Field(pattern=r"^--[a-z-]+(=[^\s{}]+)?$")], ...],
-        Field(
-            description="Additional options for `kubeadm upgrade`. Applies only to kubeadm clusters.",
-            examples=[["--patches=/etc/kubernetes/patches"]],
-        ),
-    ] = ()
+    kubeadm_upgrade_args: tuple[Annotated[str, Field(pattern=r"^--[a-z-]+(=[^\s{}]+)?$")], ...] = Field(
+        default=(),
+        description="Additional options for `kubeadm upgrade`. Applies only to kubeadm clusters.",
+        examples=[["--patches=/etc/kubernetes/patches"]],
+    )
 
-    load_balancer_interface: Annotated[
-        str,
-        Field(
-            pattern=r"^[A-Za-z0-9_.:-]{0,15}$",
-            description="Network interface for the VIP. If empty, cpkit uses the interface that has the node's "
-            "address.",
-        ),
-        Hint("use 1 to 15 letters, digits, or the characters _ . : -"),
-    ] = ""
-    load_balancer_vip_prefix: Annotated[int, Field(ge=8, le=32, description="Prefix length of the VIP.")] = 32
-    load_balancer_virtual_router_id: Annotated[int, Field(ge=1, le=255, description="VRRP virtual router ID.")] = 51
-    load_balancer_algorithm: Annotated[
-        Literal["roundrobin", "leastconn", "source"],
-        Field(description="Algorithm that HAProxy uses to balance connections across API servers."),
-    ] = "roundrobin"
-    load_balancer_idle_timeout_seconds: Annotated[
-        int,
-        Field(ge=60, le=604800, description="Seconds after which HAProxy closes an idle connection."),
-    ] = 14400
-    load_balancer_max_connections: Annotated[
-        int,
-        Field(
-            ge=0,
-            le=1000000,
-            description="Maximum number of concurrent HAProxy connections. With 0, HAProxy derives it from its "
-            "resource limits.",
-        ),
-    ] = 0
+    load_balancer_interface: Annotated[str, Hint("use 1 to 15 letters, digits, or the characters _ . : -")] = Field(
+        default="",
+        pattern=r"^[A-Za-z0-9_.:-]{0,15}$",
+        description="Network interface for the VIP. If empty, cpkit uses the interface that has the node's address.",
+    )
+    load_balancer_vip_prefix: int = Field(default=32, ge=8, le=32, description="Prefix length of the VIP.")
+    load_balancer_virtual_router_id: int = Field(default=51, ge=1, le=255, description="VRRP virtual router ID.")
+    load_balancer_algorithm: Literal["roundrobin", "leastconn", "source"] = Field(
+        default="roundrobin", description="Algorithm that HAProxy uses to balance connections across API servers."
+    )
+    load_balancer_idle_timeout_seconds: int = Field(
+        default=14400, ge=60, le=604800, description="Seconds after which HAProxy closes an idle connection."
+    )
+    load_balancer_max_connections: int = Field(
+        default=0,
+        ge=0,
+        le=1000000,
+        description="Maximum number of concurrent HAProxy connections. With 0, HAProxy derives it from its "
+        "resource limits.",
+    )
 
-    backup_store: Annotated[
-        str,
-        AfterValidator(store_location),
-        Field(
-            description="Backup location: an absolute path on the machine that runs cpkit, or an SFTP or S3 URL.",
-            examples=[
-                "/srv/backups",
-                "sftp://backup@nas.example.org/srv/backups",
-                "s3://backups/prod?endpoint=https://s3.example.org&region=eu-1",
-            ],
-        ),
-    ] = ""
-    backup_recipients: Annotated[
-        tuple[Annotated[str, AfterValidator(recipient)], ...],
-        Field(
-            description="Public keys to encrypt backups to. Any one of the matching private keys can decrypt a backup. "
-            "Generate a key pair with `cpkit backup key`.",
-            examples=[["age1c5pxfq5evhgrn70sejxxvskwk52wvwtgdw923sfrvazqeallma3qx7y0p5"]],
-        ),
-    ] = ()
-    backup_signers: Annotated[
-        tuple[Annotated[str, Field(pattern=r"^ssh-ed25519 [A-Za-z0-9+/]+=*$")], ...],
-        Field(
-            description="Public keys whose backup signatures are trusted. cpkit adds the cluster's own signing key "
-            "here.",
-            examples=[["ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAINXCut/65H5VtZellcCcmyxgWQlfJuMvEiztLyO87SuS"]],
-        ),
-    ] = ()
-    backup_keep_last: Annotated[
-        int, Field(ge=0, le=10000, description="Number of most recent backups to keep when pruning.")
-    ] = 0
-    backup_keep_daily: Annotated[
-        int, Field(ge=0, le=10000, description="Number of daily backups (the newest of each day) to keep when pruning.")
-    ] = 0
-    backup_keep_weekly: Annotated[
-        int,
-        Field(ge=0, le=10000, description="Number of weekly backups (the newest of each week) to keep when pruning."),
-    ] = 0
-    backup_keep_monthly: Annotated[
-        int,
-        Field(ge=0, le=10000, description="Number of monthly backups (the newest of each month) to keep when pruning."),
-    ] = 0
+    backup_store: Annotated[str, AfterValidator(store_location)] = Field(
+        default="",
+        description="Backup location: an absolute path on the machine that runs cpkit, or an SFTP or S3 URL.",
+        examples=[
+            "/srv/backups",
+            "sftp://backup@nas.example.org/srv/backups",
+            "s3://backups/prod?endpoint=https://s3.example.org&region=eu-1",
+        ],
+    )
+    backup_recipients: tuple[Annotated[str, AfterValidator(recipient)], ...] = Field(
+        default=(),
+        description="Public keys to encrypt backups to. Any one of the matching private keys can decrypt a backup. "
+        "Generate a key pair with `cpkit backup key`.",
+        examples=[["age1c5pxfq5evhgrn70sejxxvskwk52wvwtgdw923sfrvazqeallma3qx7y0p5"]],
+    )
+    backup_signers: tuple[Annotated[str, Field(pattern=r"^ssh-ed25519 [A-Za-z0-9+/]+=*$")], ...] = Field(
+        default=(),
+        description="Public keys whose backup signatures are trusted. cpkit adds the cluster's own signing key here.",
+        examples=[["ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAINXCut/65H5VtZellcCcmyxgWQlfJuMvEiztLyO87SuS"]],
+    )
+    backup_keep_last: int = Field(
+        default=0, ge=0, le=10000, description="Number of most recent backups to keep when pruning."
+    )
+    backup_keep_daily: int = Field(
+        default=0, ge=0, le=10000, description="Number of daily backups (the newest of each day) to keep when pruning."
+    )
+    backup_keep_weekly: int = Field(
+        default=0,
+        ge=0,
+        le=10000,
+        description="Number of weekly backups (the newest of each week) to keep when pruning.",
+    )
+    backup_keep_monthly: int = Field(
+        default=0,
+        ge=0,
+        le=10000,
+        description="Number of monthly backups (the newest of each month) to keep when pruning.",
+    )
 
     @field_validator("cluster_kubernetes_version")
     @classmethod
@@ -661,23 +584,21 @@ def annotations_of(variable: str, kind: type[_Annotation]) -> list[_Annotation]:
 class ConnectionSpec(BaseModel):
     """The host variables that cpkit reads. Other `ansible_` variables are left to Ansible."""
 
-    ansible_host: Annotated[str, Field(description="Host name or IP address for SSH.")] = ""
-    node_address: Annotated[
-        str, Field(description="IPv4 address that other nodes use to reach this host. Defaults to ansible_host.")
-    ] = ""
-    ansible_port: Annotated[int, Field(ge=1, le=MAX_PORT, description="SSH port.")] = 22
-    ansible_user: Annotated[str, Field(description="SSH user. Must be root or have sudo access.")] = ""
-    ansible_ssh_private_key_file: Annotated[
-        str,
-        Field(
-            description="SSH private key file. If set, no other key is tried. By default, SSH uses the agent and the "
-            "keys in ~/.ssh."
-        ),
-    ] = ""
-    ansible_ssh_common_args: Annotated[
-        str, Field(description="Additional ssh options. No option makes cpkit accept an unknown host key.")
-    ] = ""
-    ansible_become: Annotated[bool, Field(description="Whether to use sudo.")] = True
+    ansible_host: str = Field(default="", description="Host name or IP address for SSH.")
+    node_address: str = Field(
+        default="", description="IPv4 address that other nodes use to reach this host. Defaults to ansible_host."
+    )
+    ansible_port: int = Field(default=22, ge=1, le=MAX_PORT, description="SSH port.")
+    ansible_user: str = Field(default="", description="SSH user. Must be root or have sudo access.")
+    ansible_ssh_private_key_file: str = Field(
+        default="",
+        description="SSH private key file. If set, no other key is tried. By default, SSH uses the agent and the "
+        "keys in ~/.ssh.",
+    )
+    ansible_ssh_common_args: str = Field(
+        default="", description="Additional ssh options. No option makes cpkit accept an unknown host key."
+    )
+    ansible_become: bool = Field(default=True, description="Whether to use sudo.")
     ansible_ssh_args: str = ""
     ansible_ssh_extra_args: str = ""
     ansible_pipelining: bool = True
