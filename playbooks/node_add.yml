@@ -64,17 +64,7 @@
     cluster__on_change: restart # the kubelet is still running if the node is replaced on the same host
   roles:
     - lock
-    - role: containerd
-      when: not cluster__without_kubelet
-    - role: network_policy
-      when: not cluster__without_kubelet
-    - role: kubelet
-      when: not cluster__without_kubelet
-    - role: kube_proxy
-      when: not cluster__without_kubelet
-    - role: pod_network
-      when: not cluster__without_kubelet
-    - role: metrics_relay
+    - role: node_components
       when: not cluster__without_kubelet
     - kube_apiserver
     - kube_controller_manager

@@ -46,12 +46,7 @@
       ansible.builtin.meta: end_host
       when: cluster__without_kubelet
   roles:
-    - containerd
-    - network_policy
-    - kubelet
-    - kube_proxy
-    - pod_network
-    - metrics_relay
+    - node_components
 
 - name: Label the control-plane nodes
   hosts: control_plane

@@ -27,6 +27,5 @@
         tasks_from: install
 
     - name: Start the kubelet and node components
-      ansible.builtin.include_role:
-        name: "{{ item }}"
-      loop: [containerd, network_policy, kubelet, kube_proxy, pod_network, metrics_relay]
+      ansible.builtin.import_role:
+        name: node_components

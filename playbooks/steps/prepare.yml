@@ -8,24 +8,13 @@
     - role: lock
       vars:
         lock_paths: "{{ lookup('cpkit', 'pki_paths') }}"
+        lock__inspect: true
     - role: node
 
 - name: Install binaries and certificates
-  hosts: control_plane
+  hosts: control_plane:worker
   become: true
   any_errors_fatal: true
   roles:
     - artifacts
     - pki
-
-- name: Install binaries and certificates on the workers
-  hosts: worker
-  become: true
-  any_errors_fatal: true
-  roles:
-    - role: artifacts
-  tasks:
-    - name: Install the certificates
-      ansible.builtin.import_role:
-        name: pki
-        tasks_from: install

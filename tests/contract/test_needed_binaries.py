@@ -72,7 +72,8 @@ def fetched():
 def test_a_task_needs_only_the_binaries_that_it_names(mirror, product, only):
     fetch(TARGETS[product], source=mirror)
     arguments = {"kubernetes": str(VERSION), "etcd": str(ETCD_VERSION), "only": only}
-    assert {*only} <= {*runpy.run_path(str(PLUGIN))["find_binaries"](arguments, host_arch(), {})}
+    needed = runpy.run_path(str(PLUGIN))["find_binaries"](arguments, host_arch(), {})
+    assert {binary.name for binary in needed} == {*only}
 
 
 def test_a_binary_is_sent_in_parts_of_limited_size(tmp_path):

@@ -42,3 +42,39 @@ def test_a_unit_that_stays_down_is_a_failure(tmp_path: Path, failed: str, patien
     result, starts = start_unit(tmp_path, enough=99, failed=failed, patience=patience)
     assert "a.service did not start: Job for a.service failed" in result.problem
     assert starts == 1
+
+
+BATCH_SYSTEMCTL = """#!/bin/sh
+cd {folder}
+case $1 in
+show) [ -e $2.running ] && state=active || state=inactive; printf 'ActiveState=%s\\nUnitFileState=enabled\\n' $state ;;
+start) echo "$@" $(ls *.conf) >> calls ;;
+esac
+"""
+
+
+def start_batch(folder, **second):
+    (folder / "systemctl").write_text(BATCH_SYSTEMCTL.format(folder=folder))
+    (folder / "systemctl").chmod(0o755)
+    entry = {"content": "", "mode": "0600", "owner": Path("/proc/self").owner()}
+    batch = [{"unit": name, "files": [entry | {"path": f"{folder}/{name}.conf"}]} for name in "abc"]
+    batch[1] |= second
+    return run_module("cpkit_files", {"batch": batch}, constants={"PENDING": str(folder)}, path=str(folder))
+
+
+def test_a_batch_writes_all_files_then_starts_its_units_together_and_awaits_them_in_order(tmp_path):
+    result = start_batch(tmp_path, ready_command=["true"])
+    assert [(unit["unit"], unit["action"]) for unit in result.values["units"]] == [(name, "start") for name in "abc"]
+    calls = (tmp_path / "calls").read_text().replace(" a.conf b.conf c.conf", "").splitlines()
+    assert calls == ["start --no-block a b c", "start a", "start b", "start c"]
+
+
+def test_a_batch_fails_at_the_first_unit_that_is_not_ready(tmp_path):
+    assert start_batch(tmp_path, ready_command=["false"], timeout=0).problem.startswith("b ")
+    assert "start c" not in (tmp_path / "calls").read_text()
+
+
+def test_a_batch_changes_nothing_if_one_running_unit_refuses_a_change(tmp_path):
+    (tmp_path / "b.running").touch()
+    assert start_batch(tmp_path).problem.startswith("b ")
+    assert not [*tmp_path.glob("*.conf"), *tmp_path.glob("calls")]

@@ -32,13 +32,9 @@ WITH_THE_API = [
     (Role.kube_scheduler,),
     (Role.kube_scheduler, Role.kube_apiserver),  # the administrators' binding
     (Role.cluster_addons,),
-    (Role.containerd,),
-    (Role.network_policy,),
-    (Role.kubelet,),
-    (Role.kube_proxy,),
-    (Role.pod_network,),
-    (Role.metrics_relay,),
-    (Role.metrics_relay, Role.cluster_addons),  # the labels of the Node objects
+    (Role.node_components,),  # containerd and the firewall rules
+    (Role.node_components, Role.node_components),  # the kubelet and the network
+    (Role.node_components, Role.cluster_addons),  # the labels of the Node objects
 ]
 
 

@@ -18,6 +18,8 @@ class ActionModule(ActionBase):
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         nodes, joining = self._task.args["nodes"], self._task.args["joining"]
+        if not nodes:
+            return {"failed": True, "msg": "the CAs are on the control-plane nodes, so --limit must include one"}
         try:
             refuse_lost_etcd_data(
                 {name: node["started"] for name, node in nodes.items() if name not in joining},

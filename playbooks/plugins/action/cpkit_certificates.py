@@ -7,6 +7,7 @@ from typing import Any
 
 from ansible.plugins.action import ActionBase
 
+from cpkit.host_state import is_in_place
 from cpkit.pki.authorities import Authorities
 from cpkit.pki.csr import REQUESTS, request_files, signed_files
 from cpkit.pki.kubeadm import KUBELET, renewed_files
@@ -56,14 +57,16 @@ class ActionModule(ActionBase):
             files = _files(node, arguments)
         except (KeyError, ValueError) as error:
             return {"failed": True, "msg": f"the certificates on the node are incomplete: {error}"}
-        directories = [{"path": REQUESTS, "mode": "0700"}] if arguments.get("request") else []
+        requests = [{"path": REQUESTS, "mode": "0700"}] if arguments.get("request") else []
+        entries, directories = (
+            [asdict(file) | {"secret": True} for file in files],
+            arguments.get("directories", requests),
+        )
+        if is_in_place(task_vars or {}, [*directories, *entries]):
+            return {"changed": False, "paths": [], "expired": []}
         result: dict[str, Any] = self._execute_module(
             module_name="cpkit_files",
-            module_args={
-                "files": [asdict(file) | {"secret": True} for file in files],
-                "directories": arguments.get("directories", directories),
-                "keep": arguments.get("keep", ""),
-            },
+            module_args={"files": entries, "directories": directories, "keep": arguments.get("keep", "")},
             task_vars=task_vars,
         )
         expired = [unit for name, units in CLIENTS.items() if has_expired(arguments["held"], name) for unit in units]

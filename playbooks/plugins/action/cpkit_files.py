@@ -1,4 +1,4 @@
-"""Run the module of the same name with the inventory's cluster_timeout_scale, so that no role has to pass it."""
+"""Run the cpkit_files module, unless the facts show that nothing differs or the call is saved for a batch."""
 
 from __future__ import annotations
 
@@ -6,12 +6,22 @@ from typing import Any
 
 from ansible.plugins.action import ActionBase
 
+from cpkit.host_state import is_in_place
+
 
 class ActionModule(ActionBase):
+    """With `cluster__batch`, returns its arguments as `batched`, which a later task passes in `batch`."""
+
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
-        scale = (task_vars or {}).get("cluster_timeout_scale", 1)
-        result: dict[str, Any] = self._execute_module(
-            "cpkit_files", {**self._task.args, "timeout_scale": scale}, task_vars=task_vars
-        )
+        variables, check_mode = task_vars or {}, self._task.check_mode
+        arguments = {**self._task.args, "timeout_scale": variables.get("cluster_timeout_scale", 1)}
+        entries = [*arguments.get("directories", ()), *arguments.get("files", ())]
+        if not arguments.get("absent") and not arguments.get("batch"):
+            waits = arguments.get("ready_url") and not check_mode  # the facts do not show whether a unit is ready
+            if not waits and is_in_place(variables, entries, arguments.get("unit", "")):
+                return {"changed": False, "paths": [], "units": []}
+            if variables.get("cluster__batch") and not check_mode:
+                return {"changed": False, "batched": arguments}
+        result: dict[str, Any] = self._execute_module("cpkit_files", arguments, task_vars=task_vars)
         return result

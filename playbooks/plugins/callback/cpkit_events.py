@@ -10,10 +10,12 @@ description: One line for each start and end of a task on a host. A task with C(
 requirements: ["CPKIT_EVENTS names an open file descriptor"]
 """
 
+import gc
 import json
 import os
 import signal
 import time
+from contextlib import suppress
 from typing import Any
 
 from ansible.plugins.callback import CallbackBase
@@ -22,6 +24,7 @@ from ansible.plugins.callback import CallbackBase
 # that takes ten times as long as the rest of a worker's work.
 import cpkit.pki.csr
 import cpkit.runs.cluster_lock  # noqa: F401
+from cpkit.host_state import CURRENT
 from cpkit.processes import die_with_parent
 
 # Each worker has a session of its own: one that starts just when Ansible is told to end would go on alone.
@@ -31,6 +34,8 @@ os.register_at_fork(
     after_in_parent=_forking.pop,
     after_in_child=lambda: die_with_parent(_forking.pop(), signal.SIGTERM),
 )
+# A worker's garbage collector would otherwise visit, and thereby copy, every object that it shares with its parent.
+os.register_at_fork(after_in_child=gc.freeze)
 
 
 class CallbackModule(CallbackBase):
@@ -44,16 +49,13 @@ class CallbackModule(CallbackBase):
     def __init__(self) -> None:
         super().__init__()
         descriptor = os.environ.pop("CPKIT_EVENTS", "")
-        if descriptor.isdigit():
-            self._stream = os.fdopen(int(descriptor), "w", buffering=1, encoding="utf-8")
-        else:
-            self.disabled = True
+        self._stream = os.fdopen(int(descriptor), "w", buffering=1, encoding="utf-8") if descriptor.isdigit() else None
 
     def _write(self, event: str, **fields: Any) -> None:
-        try:
-            self._stream.write(json.dumps({"event": event, "at": round(time.time(), 3), **fields}, default=str) + "\n")
-        except OSError:
-            self.disabled = True  # the reader is gone; the play goes on
+        line = json.dumps({"event": event, "at": round(time.time(), 3), **fields}, default=str)
+        if self._stream:
+            with suppress(OSError):  # the play continues if the reader has exited
+                self._stream.write(f"{line}\n")
 
     def v2_playbook_on_play_start(self, play: Any) -> None:
         self._write("play", name=play.get_name().strip())
@@ -81,7 +83,11 @@ class CallbackModule(CallbackBase):
         self._write("stats", hosts={host: stats.summarize(host) for host in sorted(stats.processed)})
 
     def _host(self, result: Any, state: str) -> None:
-        task, values = result.task, result.result
+        task, values, host = result.task, result.result, result.host.get_name()
+        if state == "ok" and "host_facts" in (task.register or ()):
+            CURRENT.add(host)
+        elif state not in {"ok", "skipped"} and not (state == "changed" and task.check_mode):
+            CURRENT.discard(host)
         shown: dict[str, Any] = {}
         if state in {"failed", "unreachable"}:
             shown["message"] = self._message(values, secret=bool(task.no_log))
@@ -93,7 +99,7 @@ class CallbackModule(CallbackBase):
             shown |= {key: told[key] for key in ("paths", "units", "warnings") if told.get(key)}
             if diff := values.get("diff"):
                 shown["diff"] = diff if isinstance(diff, list) else [diff]
-        self._write("host", host=result.host.get_name(), task=task.name, state=state, **shown)
+        self._write("host", host=host, task=task.name, state=state, **shown)
 
     @staticmethod
     def _message(values: dict[str, Any], *, secret: bool) -> str:

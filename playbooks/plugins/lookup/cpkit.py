@@ -59,7 +59,6 @@ from typing import Any
 from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
-from cpkit.binaries.fetch import image_targets, runtime_targets
 from cpkit.errors import CpkitError
 from cpkit.layout.catalog import find_layout
 from cpkit.pki.authorities import Authorities
@@ -93,10 +92,14 @@ class LookupModule(LookupBase):
         return str(version_table().etcd(kubernetes, self.get_option("etcd") or ""))
 
     def _runtime_versions(self) -> dict[str, str]:
+        from cpkit.binaries.fetch import runtime_targets  # slow, and every task would repeat the import
+
         targets = runtime_targets(Version.parse(self.get_option("kubernetes")))
         return {target.product.name: str(target.version) for target in targets}
 
     def _image_files(self) -> list[str]:
+        from cpkit.binaries.fetch import image_targets
+
         return [name for target in image_targets(self.get_option("images")) for name in target.product.binaries]
 
     def _flannel_version(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import grp
+import json
 import os
 import pwd
 import shutil
@@ -46,6 +47,33 @@ class Plan:
                 Path(str(entry["path"])).unlink()
         for folder in {Path(str(entry["path"])).parent for entry in self.files}:
             sync(folder)
+
+
+class Checksums:
+    """The checksums of verified binaries, recorded so that a binary is hashed again only after it changes."""
+
+    def __init__(self, root: Path) -> None:
+        self.file = root / "verified.json"
+        try:
+            self.records: dict[str, list[object]] = json.loads(self.file.read_text())
+        except (FileNotFoundError, ValueError):
+            self.records = {}
+
+    def recorded(self, path: Path) -> str:
+        """Return a file's checksum, or an empty string if the file is unknown or has changed."""
+        checksum, *identity = self.records.get(str(path), [""])
+        return str(checksum) if identity == self._identity(path) else ""
+
+    def record(self, path: Path, checksum: str) -> None:
+        self.records[str(path)] = [checksum, *self._identity(path)]
+
+    def save(self) -> None:
+        write_file(self.file, json.dumps(self.records))
+
+    @staticmethod
+    def _identity(path: Path) -> list[int]:
+        status = path.stat()
+        return [status.st_ino, status.st_size, status.st_mtime_ns]
 
 
 def make_folder(path: Path, mode: int = 0o755) -> None:

@@ -5,11 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-import ssl
 import subprocess
 import time
-import urllib.error
-import urllib.request
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -109,6 +106,11 @@ def missing(unit: str) -> str:
     return "" if state.get("UnitFileState") in {"enabled", "static"} else "enable"
 
 
+def is_settled(unit: str) -> bool:
+    """Whether a unit is enabled, is running, and needs no restart."""
+    return not missing(unit) and not stale(unit)
+
+
 def bring_up(unit: str, change: str = "", timeout_scale: int = 1) -> str:
     """Enable and start a unit, or `change` it by restart or reload if it runs; return what was done."""
     action = missing(unit)
@@ -184,6 +186,10 @@ def restart(units: list[str]) -> None:
 
 def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> None:
     """Wait until the URL answers 200."""
+    import ssl  # these imports take a sixth of a module's run, and most runs do not need them
+    import urllib.error
+    import urllib.request
+
     context = ssl.create_default_context(cafile=authority or None)
     handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     opener = urllib.request.build_opener(*handlers)  # the machine may have a proxy for everything else
@@ -200,6 +206,16 @@ def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> Non
         # On a slow host, abandoned or back-to-back requests would keep the service too busy to finish starting.
         time.sleep(min(max(0.1, 2 * (time.monotonic() - began)), 10))
     raise UnitFailed(f"{unit} runs, but {url} was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
+
+
+def wait_for_command(unit: str, command: list[str], timeout: float) -> None:
+    """Wait until a command succeeds."""
+    deadline = time.monotonic() + timeout
+    while (done := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
+        if time.monotonic() > deadline:
+            reason = f"{' '.join(command)}: {done.stderr.strip()}"
+            raise UnitFailed(f"{unit} is running, but was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
+        time.sleep(0.2)
 
 
 def reload_authentication(path: Path, write: Callable[[], None]) -> bool:

@@ -45,14 +45,13 @@ missing:
 """
 
 import hashlib
-import json
 import os
 import platform
 import shutil
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_files import make_folder, rename_synced, replace_link, write_file
+from ansible.module_utils.cpkit_files import Checksums, make_folder, rename_synced, replace_link
 
 
 class Binaries:
@@ -60,12 +59,8 @@ class Binaries:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.record = root / "verified.json"
         self.staging = root / ".incoming"  # on the destination's file system; home directories are often small
-        try:
-            self.verified: dict[str, list[object]] = json.loads(self.record.read_text())
-        except (FileNotFoundError, ValueError):
-            self.verified = {}
+        self.checksums = Checksums(root)
 
     def path(self, entry: dict[str, object]) -> Path:
         return self.root / str(entry["component"]) / str(entry["version"]) / str(entry["name"])
@@ -74,10 +69,10 @@ class Binaries:
         path, sha256 = self.path(entry), str(entry["sha256"])
         if not path.is_file():
             return False
-        if self.verified.get(str(path)) != [sha256, *identity(path)]:
+        if self.checksums.recorded(path) != sha256:
             if digest(path) != sha256:
                 return False
-            self.verified[str(path)] = [sha256, *identity(path)]
+            self.checksums.record(path, sha256)
         return True
 
     def closed(self, entry: dict[str, object]) -> set[Path]:
@@ -125,20 +120,11 @@ class Binaries:
             link.unlink(missing_ok=True)
             os.link(self.staged(entry), link)
             rename_synced(link, target)
-            self.verified[str(target)] = [str(entry["sha256"]), *identity(target)]
+            self.checksums.record(target, str(entry["sha256"]))
         shutil.rmtree(self.staging, ignore_errors=True)
-
-    def save(self) -> None:
-        write_file(self.record, json.dumps(self.verified))
 
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-
-
-def identity(path: Path) -> list[int]:
-    """What changes when a file's content does."""
-    status = path.stat()
-    return [status.st_ino, status.st_size, status.st_mtime_ns]
 
 
 def digest(path: Path) -> str:
@@ -185,7 +171,7 @@ def main() -> None:
             node.install(lacking)
             for link, version in select.items():
                 replace_link(link, version)
-            node.save()
+            node.checksums.save()
         except (OSError, ValueError) as error:
             module.fail_json(msg=str(error))
     module.exit_json(changed=bool(paths), paths=paths, missing={})

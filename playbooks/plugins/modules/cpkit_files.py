@@ -1,27 +1,26 @@
-"""Ansible module: write a set of files at once, and have a unit run with them."""
+"""Ansible module: write a set of files atomically, and make sure that a systemd unit runs with them."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_files
-short_description: Write files at once, and start or restart the systemd unit that uses them
+short_description: Write files atomically, and start or restart the systemd unit that uses them
 description:
-  - Every file is staged beside its target with its mode and owner, and synced. Then all are renamed, back to back.
-  - With O(unit), the unit is enabled and started.
-  - A running unit also counts as changed when it runs another program or other flags than its file names, or was not
-    restarted after its files changed.
+  - Each file is staged next to its target with its mode and owner, and synced. Then all files are renamed into place.
+  - A running unit also counts as changed if its binary or flags differ from its unit file, or if it was not restarted
+    after its files changed.
+  - The action plugin skips the module if C(host_facts) shows that nothing differs.
 options:
   files:
     description:
-      - Entries with C(path), C(content), C(mode), and optionally C(owner), C(group) and C(secret).
-      - Or with C(path) and C(link), for a symbolic link.
-      - Or with C(path) and C(absent), for a file that is removed.
-      - An empty C(mode) leaves the file where it is, also behind a link, with its mode and owner.
+      - A regular file has C(path), C(content), and C(mode), and optionally C(owner), C(group), and C(secret).
+      - A symbolic link has C(path) and C(link). A file to remove has C(path) and C(absent).
+      - With an empty C(mode), only the content is replaced. Links are followed, and the mode and owner are kept.
     type: list
     elements: dict
     default: []
   directories:
-    description: Entries with C(path), C(mode), and optionally C(owner) and C(group).
+    description: Entries with C(path) and C(mode), and optionally C(owner) and C(group).
     type: list
     elements: dict
     default: []
@@ -31,8 +30,8 @@ options:
     default: ""
   authentication:
     description:
-      - The one of the files that kube-apiserver reads again by itself. If it alone changes, that is awaited.
-      - It takes none with an issuer that does not answer, and is restarted then.
+      - The file that kube-apiserver reloads by itself. If no other file changes, the module waits for that reload.
+      - kube-apiserver does not reload a file with an unreachable issuer, so it is restarted in that case.
     type: str
     default: ""
   absent:
@@ -51,27 +50,39 @@ options:
     choices: [refuse, restart, reload, defer]
     default: refuse
   ready_url:
-    description: A URL on the node that answers 200 once the unit works.
+    description: A URL on the node that returns 200 once the unit is ready.
     type: str
     default: ""
   ready_authority:
     description: The CA bundle that verifies the URL's certificate.
     type: str
     default: ""
+  ready_command:
+    description: A command that succeeds once the unit is ready. It runs only after a change.
+    type: list
+    elements: str
+    default: []
   timeout:
-    description: Seconds to wait for O(ready_url).
+    description: Seconds to wait for O(ready_url) or O(ready_command).
     type: int
     default: 60
   timeout_scale:
-    description: Multiplies O(timeout), and how long a failing unit may take to start. Set by the action plugin.
+    description: Multiplies O(timeout), and the time that a failing unit has to start. The action plugin sets it.
     type: int
     default: 1
   keep:
     description:
-      - A folder that keeps replaced files until C(cpkit_rollback) restores or removes them.
-      - With O(unit), files that are new go again when the others are restored.
+      - A directory that keeps the replaced files until C(cpkit_rollback) restores or removes them.
+      - With O(unit), a rollback also removes the files that were added.
     type: str
     default: ""
+  batch:
+    description:
+      - The options of several calls, to use instead of the options above.
+      - All files are written first. Then the units are started together, and awaited in this order.
+    type: list
+    elements: dict
+    default: []
 author: cpkit
 """
 
@@ -82,9 +93,9 @@ paths:
   returned: always
 units:
   description:
-    - The unit, if it differs, with C(unit), C(action), which is start, enable, restart, reload or stop, C(paths) and
-      C(why), set when no file of it differs. In check mode the action is what the change needs, whatever O(on_change)
-      says.
+    - The units that differed, each with C(unit), C(action), C(paths), and C(why), which is set if no file differed.
+    - The action is start, enable, restart, reload, or stop. In check mode, it is what the change needs, regardless of
+      O(on_change).
   type: list
   returned: always
 """
@@ -99,57 +110,105 @@ from ansible.module_utils.cpkit_units import (
     UnitFailed,
     bring_up,
     is_alive,
-    is_up,
     missing,
     pending,
     properties,
     reload_authentication,
     stale,
     systemctl,
+    wait_for_command,
     wait_until_ready,
 )
 
+OPTIONS = {
+    "files": {"type": "list", "elements": "dict", "default": []},
+    "directories": {"type": "list", "elements": "dict", "default": []},
+    "unit": {"type": "str", "default": ""},
+    "authentication": {"type": "str", "default": ""},
+    "absent": {"type": "bool", "default": False},
+    "start": {"type": "bool", "default": True},
+    "on_change": {"type": "str", "choices": ["refuse", "restart", "reload", "defer"], "default": "refuse"},
+    "ready_url": {"type": "str", "default": ""},
+    "ready_authority": {"type": "str", "default": ""},
+    "ready_command": {"type": "list", "elements": "str", "default": []},
+    "timeout": {"type": "int", "default": 60},
+    "timeout_scale": {"type": "int", "default": 1},
+    "keep": {"type": "str", "default": ""},
+}
+
+
+class Service:
+    """A set of files, the unit that uses them, and what has to change."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        self.options = options
+        self.unit = unit = options["unit"] if options["start"] else ""
+        self.plan = Plan(options["files"], options["directories"])
+        paths, unit_path = self.plan.paths, str(UNITS / unit)
+        unit_file = next((str(entry["content"]) for entry in options["files"] if entry["path"] == unit_path), "")
+        self.why = stale(unit, unit_file) if unit and not paths else ""
+        reloads = options["on_change"] == "reload" or (
+            paths == [options["authentication"]] and not stale(unit, unit_file)
+        )
+        needed = missing(unit) if unit else ""
+        running = unit and needed != "start"
+        self.change = ("reload" if reloads else "restart") if running and (paths or self.why) else ""
+        self.action = self.change or needed
+        self.watched = self.change == "reload" and bool(options["authentication"])
+        self.starts = bool(unit) and (options["on_change"] != "defer" or self.watched)
+
+    def write(self) -> None:
+        unit, plan, options = self.unit, self.plan, self.options
+        if options["keep"]:
+            keep([str(entry["path"]) for entry in plan.files], options["keep"], absent=bool(unit))
+        starting = plan.paths and not self.change and unit and is_alive(properties(unit))
+        if self.change == "restart" or self.watched or starting:
+            make_folder(pending(unit).parent)
+            pending(unit).touch()
+        if not self.watched:
+            plan.apply()
+        elif reload_authentication(Path(options["authentication"]), plan.apply):
+            self.change = ""
+            pending(unit).unlink()
+        else:
+            self.change = "restart"
+
+    def bring_up(self) -> None:
+        unit, options = self.unit, self.options
+        # A unit that was starting with its old files may be up by now.
+        change = self.change or ("restart" if pending(unit).exists() else "")
+        try:
+            bring_up(unit, change, options["timeout_scale"])
+        finally:
+            pending(unit).unlink(missing_ok=True)
+        timeout = options["timeout"] * options["timeout_scale"]
+        if options["ready_url"]:
+            wait_until_ready(unit, options["ready_url"], options["ready_authority"], timeout)
+        if options["ready_command"] and (self.action or self.plan.paths):
+            wait_for_command(unit, options["ready_command"], timeout)
+
 
 def main() -> None:
-    module = AnsibleModule(
-        argument_spec={
-            "files": {"type": "list", "elements": "dict", "default": []},
-            "directories": {"type": "list", "elements": "dict", "default": []},
-            "unit": {"type": "str", "default": ""},
-            "authentication": {"type": "str", "default": ""},
-            "absent": {"type": "bool", "default": False},
-            "start": {"type": "bool", "default": True},
-            "on_change": {"type": "str", "choices": ["refuse", "restart", "reload", "defer"], "default": "refuse"},
-            "ready_url": {"type": "str", "default": ""},
-            "ready_authority": {"type": "str", "default": ""},
-            "timeout": {"type": "int", "default": 60},
-            "timeout_scale": {"type": "int", "default": 1},
-            "keep": {"type": "str", "default": ""},
-        },
-        supports_check_mode=True,
-    )
-    wanted = module.params
-    if wanted["absent"]:
+    batch = {"type": "list", "elements": "dict", "default": [], "options": OPTIONS}
+    module = AnsibleModule(argument_spec={**OPTIONS, "batch": batch}, supports_check_mode=True)
+    if module.params["absent"]:
         _remove(module)
-    unit = wanted["unit"] if wanted["start"] else ""
-    plan = Plan(wanted["files"], wanted["directories"])
-    why = stale(unit, _unit_file(wanted)) if unit and not plan.paths else ""
-    running = bool(unit) and is_up(properties(unit))
-    by_itself = plan.paths == [wanted["authentication"]] and not stale(unit, _unit_file(wanted))
-    reloads = wanted["on_change"] == "reload" or by_itself
-    change = ("reload" if reloads else "restart") if running and (plan.paths or why) else ""
-    action = change or (missing(unit) if unit else "")
-    result: dict[str, Any] = {
-        "changed": bool(plan.paths or action),
-        "paths": plan.paths,
-        "diff": plan.diffs() if module._diff else [],  # noqa: SLF001 - Ansible has no public way
-        "units": [{"unit": unit, "action": action, "paths": plan.paths, "why": why}] if action else [],
-    }
-    if change and wanted["on_change"] == "refuse":
-        _refuse(module, why or f"these would change: {', '.join(plan.paths)}", result)
+    services = [Service(options) for options in module.params["batch"] or [module.params]]
+    paths = [path for service in services for path in service.plan.paths]
+    units = [
+        {"unit": service.unit, "action": service.action, "paths": service.plan.paths, "why": service.why}
+        for service in services
+        if service.action
+    ]
+    result: dict[str, Any] = {"changed": bool(paths or units), "paths": paths, "units": units, "diff": []}
+    if module._diff:  # noqa: SLF001 - Ansible has no public attribute
+        result["diff"] = [diff for service in services for diff in service.plan.diffs()]
+    for service in services:
+        if service.change and service.options["on_change"] == "refuse":
+            _refuse(module, service, result)
     if not module.check_mode:
         try:
-            _apply(wanted, plan, unit, change)
+            _apply(services)
         except (UnitFailed, OSError, KeyError) as error:
             module.fail_json(msg=str(error), **result)
     module.exit_json(**result)
@@ -166,46 +225,29 @@ def _remove(module: AnsibleModule) -> None:
     module.exit_json(changed=bool(plan.paths), paths=plan.paths, units=units)
 
 
-def _refuse(module: AnsibleModule, reason: str, result: dict[str, Any]) -> None:
-    unit = module.params["unit"]
+def _refuse(module: AnsibleModule, service: Service, result: dict[str, Any]) -> None:
     if module.check_mode:
-        module.warn(f"{unit} is running: bootstrap would refuse these changes")
+        module.warn(f"{service.unit} is running: bootstrap would refuse these changes")
         return
+    reason = service.why or f"these would change: {', '.join(service.plan.paths)}"
     module.fail_json(
-        msg=f"{unit} is running and {reason}. Nothing was changed: bootstrap never restarts a running control plane. "
-        "See the difference with cpkit plan, then run cpkit reconfigure; for another version: cpkit upgrade.",
+        msg=f"{service.unit} is running and {reason}. Nothing was changed: bootstrap never restarts a running control "
+        "plane. See the difference with cpkit plan, then run cpkit reconfigure; for another version: cpkit upgrade.",
         **result,
     )
 
 
-def _apply(wanted: dict[str, Any], plan: Plan, unit: str, change: str) -> None:
-    if wanted["keep"]:
-        keep([str(entry["path"]) for entry in plan.files], wanted["keep"], absent=bool(unit))
-    watched = change == "reload" and bool(wanted["authentication"])
-    if change == "restart" or watched or (plan.paths and not change and unit and is_alive(properties(unit))):
-        make_folder(pending(unit).parent)
-        pending(unit).touch()
-    if watched:
-        change = "" if reload_authentication(Path(wanted["authentication"]), plan.apply) else "restart"
-    else:
-        plan.apply()
-    if any("/systemd/" in path for path in plan.paths):
+def _apply(services: list[Service]) -> None:
+    for service in services:
+        service.write()
+    if any("/systemd/" in path for service in services for path in service.plan.paths):
         systemctl("daemon-reload")
-    if not unit or (wanted["on_change"] == "defer" and not watched):
-        return
-    try:
-        bring_up(unit, change, wanted["timeout_scale"])
-    finally:
-        pending(unit).unlink(missing_ok=True)
-    if wanted["ready_url"]:
-        wait_until_ready(
-            unit, wanted["ready_url"], wanted["ready_authority"], wanted["timeout"] * wanted["timeout_scale"]
-        )
-
-
-def _unit_file(wanted: dict[str, Any]) -> str:
-    path = str(UNITS / wanted["unit"])
-    return next((str(entry["content"]) for entry in wanted["files"] if entry["path"] == path), "")
+    services = [service for service in services if service.starts]
+    stopped = [service.unit for service in services if service.action == "start"]
+    if len(stopped) > 1:
+        systemctl("start", "--no-block", *stopped, check=False)  # bring_up reports a failure, with the unit's journal
+    for service in services:
+        service.bring_up()
 
 
 if __name__ == "__main__":

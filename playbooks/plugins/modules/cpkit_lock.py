@@ -1,164 +1,89 @@
-"""Ansible module: take the cluster's lock on a node, and read what the node already holds."""
+"""Ansible module: acquire or release the cluster lock on a node, and return the node's facts."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_lock
-short_description: Take or release the cluster's lock on a node, and read what the node holds
+short_description: Acquire or release the cluster lock on a node, and return the node's facts
 description:
-  - A machine of another cluster is always refused.
-  - The lock is a file under /run, so it does not outlive a reboot. The owner that holds it may take it again.
-  - Contents of private keys are returned, so the task must set C(no_log).
+  - A host that belongs to another cluster is always refused.
+  - The lock is a file in /run, so a reboot releases it. Its owner can acquire it again.
+  - The facts can contain private keys, so the task must set C(no_log).
 options:
   state:
-    description: Whether to take or release the lock, or only to read.
+    description: Whether to acquire the lock, release it, or only read the facts.
     type: str
     choices: [taken, released, read]
     default: taken
   owner:
-    description: Who takes the lock, as shown to others. Without one, an unreadable lock is released.
+    description: The lock's owner, as shown to other users. An empty owner releases an unreadable lock.
     type: str
     required: true
   cluster:
-    description: The cluster that the machine must belong to, unless it belongs to none yet.
+    description: The cluster that the host must belong to, if it belongs to any.
     type: str
     required: true
   paths:
-    description: Files whose contents are returned where they exist.
+    description: Files to read, if they exist.
+    type: list
+    elements: str
+    default: []
+  inspect_paths:
+    description: Glob patterns of the paths to describe in C(path_states).
+    type: list
+    elements: str
+    default: []
+  inspect_units:
+    description: The units to consider for C(settled_units).
     type: list
     elements: str
     default: []
   etcd_data_dir:
-    description: etcd's data directory.
+    description: The etcd data directory.
     type: str
     default: /var/lib/etcd
   during_restore:
-    description: Whether the lock may be taken during a restore.
+    description: Whether the lock can be acquired while a restore is in progress.
     type: bool
     default: false
 author: cpkit
 """
 
 RETURN = r"""
-other_cluster:
-  description: The cluster that the machine belongs to, where it is refused for that.
-  type: str
-  returned: failure
-files:
-  description: Path to content, for each of O(paths) that exists.
-  type: dict
-  returned: when not released
-started:
-  description: Whether etcd has ever started here.
-  type: bool
-  returned: when not released
-established:
-  description: Whether the node has an API server, so etcd has run on all nodes.
-  type: bool
-  returned: when not released
-without_kubelet:
-  description: Whether a control plane runs here alone, as cpkit's first release installed it.
-  type: bool
-  returned: when not released
-unified_cgroups:
-  description: Whether the node has cgroup v2 alone.
-  type: bool
-  returned: when not released
-kubelet:
-  description: The version of the node's kubelet, empty without one.
-  type: str
-  returned: when not released
-runs_pods:
-  description: Whether the node has the unit of a kubelet.
-  type: bool
-  returned: when not released
-own_runtime:
-  description: Whether the node has cpkit's containerd.
-  type: bool
-  returned: when not released
-programs:
-  description: Those that the node's system has of containerd, runc, nft, iptables and the CNI plugin ptp.
-  type: list
-  returned: when not released
-own_units:
-  description: The services of cpkit's own that the node has.
-  type: list
-  returned: when not released
-registry_files:
-  description: The files that cpkit has written for registries.
-  type: list
-  returned: when not released
-machine:
-  description: The node's architecture, as uname names it.
-  type: str
-  returned: when not released
-no_proxy:
-  description: What services reach without the proxy that systemd has for all of them. Null if it has none.
-  type: str
-  returned: when not released
-resolv_conf:
-  description: A file that names DNS servers which Pods reach, too, if there is one.
-  type: str
-  returned: when not released
+other_cluster: {type: str, returned: failure, description: "The host's cluster, if it is not O(cluster)."}
+files: {type: dict, description: The content of each of O(paths) that exists.}
+started: {type: bool, description: Whether etcd has ever started on the node.}
+established: {type: bool, description: "Whether the node has an API server, so etcd has run on all nodes."}
+without_kubelet: {type: bool, description: "Whether the control plane has no kubelet, as in cpkit's first release."}
+unified_cgroups: {type: bool, description: Whether the node uses only cgroup v2.}
+kubelet: {type: str, description: "The kubelet's version, or empty."}
+runs_pods: {type: bool, description: Whether the node has a kubelet unit.}
+own_runtime: {type: bool, description: Whether cpkit installed containerd.}
+programs: {type: list, description: The binaries that roles need from the distribution and that are installed.}
+own_units: {type: list, description: The cpkit-* services that are installed.}
+registry_files: {type: list, description: The registry configuration files that cpkit installed.}
+machine: {type: str, description: "The architecture, as uname reports it."}
+no_proxy: {type: str, description: "NO_PROXY of the proxy that systemd sets for all services, or null without one."}
+resolv_conf: {type: str, description: "A resolv.conf with DNS servers that Pods can reach, if there is one."}
+metrics_certificate: {type: bool, description: Whether HAProxy has a certificate for its metrics endpoint.}
+etcd_user: {type: dict, description: "The home and shell of the etcd user, or empty."}
+path_states: {type: dict, description: "The checksum, mode, and owner of each inspected path, or its link target."}
+settled_units: {type: list, description: "The inspected units that are enabled, running, and need no restart."}
 """
 
 import json
 import os
-import re
-import shutil
 import tempfile
 import time
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.cpkit_facts import gather
 from ansible.module_utils.cpkit_files import make_folder
-from ansible.module_utils.cpkit_units import systemctl
 
 LOCK = Path("/run/cpkit/lock.json")
 CLUSTER = Path("/etc/cpkit/cluster.json")
 RESTORE = Path("/var/lib/cpkit/restore.json")
-UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers")
-# agent.py has the same list. /etc/resolv.conf may name a server on the loopback, which in a Pod is the Pod itself; what
-# has written it there knows the real ones.
-RESOLVERS = (
-    "/run/systemd/resolve/resolv.conf",
-    "/etc/resolv.conf",
-    "/run/NetworkManager/no-stub-resolv.conf",
-    "/run/dnsmasq/resolv.conf",
-)
-SERVER = re.compile(r"^nameserver\s+(\S+)", re.MULTILINE)
-KUBELET = Path("/opt/cpkit/kubelet/current")
-KUBELET_CERTIFICATE = Path("/etc/kubernetes/pki/kubelet.crt")
-KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
-RUNTIME = Path("/opt/cpkit/containerd/current")
-PROGRAMS = ("containerd", "runc", "nft", "iptables", "ptp")
-PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin:/usr/lib/cni"
-REGISTRIES, LOGINS = Path("/etc/containerd/certs.d"), Path("/etc/cpkit/registry-logins.json")
-API_SERVER = Path("/etc/systemd/system/kube-apiserver.service")
-
-
-def resolv_conf() -> str:
-    """Choose the first file that has DNS servers, and none on the loopback."""
-    there = [path for path in RESOLVERS if Path(path).is_file()]
-    for path in there:
-        servers = SERVER.findall(Path(path).read_text(errors="replace"))
-        if servers and not any(server.startswith(("127.", "::1")) for server in servers):
-            return path
-    return there[0] if there else "/etc/resolv.conf"
-
-
-def registry_files() -> list[str]:
-    """List cpkit's files for registries; others may have put their own beside them."""
-    files = [path for path in REGISTRIES.glob("*/*") if path.is_file()]
-    ours = [path for path in files if path.read_bytes().startswith(b"# Installed by cpkit")]
-    return sorted(map(str, ours + ([LOGINS] if LOGINS.exists() else [])))
-
-
-def no_proxy() -> str | None:
-    """Read what systemd hands to every service, such as its DefaultEnvironment; `$'` begins a value that it quotes."""
-    lines = systemctl("show-environment", check=False).splitlines()
-    found = {name.upper(): value.lstrip("$").strip("'") for name, _, value in (line.partition("=") for line in lines)}
-    return found.get("NO_PROXY", "") if {"HTTP_PROXY", "HTTPS_PROXY"} & found.keys() else None
 
 
 def read(path: Path) -> dict[str, object] | None:
@@ -222,6 +147,8 @@ def main() -> None:
             "owner": {"type": "str", "required": True},
             "cluster": {"type": "str", "required": True},
             "paths": {"type": "list", "elements": "str", "default": []},
+            "inspect_paths": {"type": "list", "elements": "str", "default": []},
+            "inspect_units": {"type": "list", "elements": "str", "default": []},
             "etcd_data_dir": {"type": "str", "default": "/var/lib/etcd"},
             "during_restore": {"type": "bool", "default": False},
         },
@@ -247,24 +174,8 @@ def main() -> None:
             reason = f"the lock was not written: {error}"
         if reason:
             module.fail_json(msg=reason)
-    module.exit_json(
-        changed=False,
-        files={path: Path(path).read_text(errors="replace") for path in wanted["paths"] if Path(path).is_file()},
-        # etcd's own criterion: a start that etcd refused leaves all but the log behind.
-        started=any((Path(wanted["etcd_data_dir"]) / "member" / "wal").glob("*.wal")),
-        established=API_SERVER.is_file(),
-        without_kubelet=API_SERVER.is_file() and not (KUBELET.is_symlink() or KUBELET_CERTIFICATE.is_file()),
-        unified_cgroups=UNIFIED.is_file(),
-        kubelet=str(KUBELET.readlink()) if KUBELET.is_symlink() else "",
-        runs_pods=KUBELET_UNIT.is_file(),
-        own_runtime=RUNTIME.is_symlink(),
-        programs=[name for name in PROGRAMS if shutil.which(name, path=PATH)],
-        own_units=sorted(path.stem for path in KUBELET_UNIT.parent.glob("cpkit-*.service")),
-        registry_files=registry_files(),
-        machine=os.uname().machine,
-        no_proxy=no_proxy(),
-        resolv_conf=resolv_conf(),
-    )
+    facts = gather(wanted["paths"], wanted["etcd_data_dir"], wanted["inspect_paths"], wanted["inspect_units"])
+    module.exit_json(changed=False, **facts)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.cpkit_files import Plan, kept, remove_kept
-from ansible.module_utils.cpkit_units import UnitFailed, missing, pending, restart, stale, systemctl
+from ansible.module_utils.cpkit_units import UnitFailed, is_settled, pending, restart, systemctl
 
 
 def main() -> None:
@@ -64,7 +64,7 @@ def main() -> None:
         plan.apply()
         if restoring:
             units = [f"{unit.removesuffix('.service')}.service" for unit in module.params["restart"]]
-            _restart(module, [unit for unit in units if plan.paths or missing(unit) or stale(unit)])
+            _restart(module, [unit for unit in units if plan.paths or not is_settled(unit)])
         remove_kept(folder)  # only now, so that an interrupted rollback can be repeated
     module.exit_json(changed=exists, paths=plan.paths)
 

@@ -30,3 +30,4 @@
   delay: 1
   run_once: true
   changed_when: "' labeled' in cluster_addons__labelled.stdout | replace(' not labeled', '')"
+  when: not ansible_check_mode

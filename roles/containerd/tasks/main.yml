@@ -16,3 +16,4 @@
     # Pods, so it is always safe to restart.
     on_change: "{{ cluster__on_change if host_facts.runs_pods else 'restart' }}"
     keep: "{{ cluster__keep }}"
+  register: containerd__unit

@@ -9,6 +9,7 @@
     unit: cpkit-network.service
     start: "{{ cluster__start }}"
     on_change: restart # no traffic depends on it
+  register: kube_proxy__monitor
 
 - name: Install and start kube-proxy
   cpkit_files:
@@ -24,3 +25,4 @@
     ready_url: http://127.0.0.1:10256/livez
     timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # hosts that start together share the API servers
     keep: "{{ cluster__keep }}"
+  register: kube_proxy__unit

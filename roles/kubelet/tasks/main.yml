@@ -22,3 +22,4 @@
     ready_url: http://127.0.0.1:10248/healthz
     timeout: "{{ 60 + 5 * ansible_play_hosts_all | length }}" # hosts that start together share the API servers
     keep: "{{ cluster__keep }}"
+  register: kubelet__unit

@@ -1,11 +1,4 @@
 ---
-- name: Check whether HAProxy, keepalived, and curl are installed
-  ansible.builtin.find:
-    paths: [/usr/sbin, /usr/bin, /sbin, /bin, /usr/local/sbin, /usr/local/bin]
-    patterns: "{{ load_balancer__programs }}"
-    file_type: any
-  register: load_balancer__found
-
 - name: Install missing packages
   ansible.builtin.include_role:
     name: node
@@ -34,7 +27,7 @@
     argv: [openssl, req, -x509, -nodes, -days, "36500", -subj, /CN=metrics,
            -keyout, /etc/haproxy/metrics.pem, -out, /etc/haproxy/metrics.pem]
     creates: /etc/haproxy/metrics.pem
-  when: cluster_metrics_relay
+  when: cluster_metrics_relay and not host_facts.metrics_certificate
 
 - name: Install and start HAProxy
   cpkit_files:

@@ -4,3 +4,4 @@
     state: released
     owner: "{{ lock_owner }}"
     cluster: "{{ cluster_name }}"
+  when: not ansible_check_mode

@@ -10,4 +10,5 @@
     unit: cpkit-metrics.service
     absent: "{{ not cluster_metrics_relay }}"
     on_change: restart # nothing in the cluster depends on it
+  register: metrics_relay__unit
   when: cluster_metrics_relay or 'cpkit-metrics' in host_facts.own_units

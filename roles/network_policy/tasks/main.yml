@@ -17,14 +17,7 @@
     unit: cpkit-policy.service
     absent: "{{ not cluster__policies }}"
     on_change: restart # the rules stay in place during a restart
+    ready_command: [nft, list, table, ip, cpkit-policy]
+    timeout: 45
   register: network_policy__unit
   when: cluster__policies or 'cpkit-policy' in host_facts.own_units
-
-- name: Wait until the NetworkPolicy rules are loaded
-  ansible.builtin.command: nft list table ip cpkit-policy
-  register: network_policy__rules
-  until: network_policy__rules is success
-  retries: "{{ 30 * cluster_timeout_scale }}"
-  delay: 1
-  changed_when: false
-  when: cluster__policies and network_policy__unit is changed

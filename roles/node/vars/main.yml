@@ -12,3 +12,4 @@ node__drop_ins:
   - {path: /etc/systemd/system/kube-.service.d/cpkit-proxy.conf, content: "{{ node__without_proxy }}", mode: "0644"}
   - {path: /etc/systemd/system/kubelet.service.d/cpkit-proxy.conf, content: "{{ node__without_proxy }}", mode: "0644"}
 node__proxy: {https_proxy: "{{ containerd_http_proxy }}", no_proxy: "{{ containerd_no_proxy | join(',') }}"}
+node__etcd_user: {home: "{{ etcd_data_dir }}", shell: /usr/sbin/nologin}

@@ -15,6 +15,7 @@
     that: pki__authorities.files is defined
     fail_msg: "{{ pki__authorities.msg | default('') }}"
     quiet: true
+  run_once: true
 
 - name: Issue and install the certificates
   ansible.builtin.import_tasks: install.yml

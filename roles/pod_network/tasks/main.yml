@@ -14,6 +14,7 @@
     unit: cpkit-pod-guard.service
     start: "{{ cluster__start }}"
     on_change: restart # its rules stay loaded
+  register: pod_network__guard
   when: cluster__network.pod_guard
 
 - name: Install and start flannel
@@ -30,4 +31,5 @@
     start: "{{ cluster__start }}"
     on_change: "{{ cluster__on_change }}"
     keep: "{{ cluster__keep }}"
+  register: pod_network__flannel
   when: "'flannel' in cluster__network.units"
