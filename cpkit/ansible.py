@@ -20,8 +20,8 @@ from cpkit.inventory.secrets import may_be_template
 from cpkit.paths import ansible_root
 from cpkit.processes import die_with_parent
 
-Event = Mapping[str, Any]  # what playbooks/plugins/callback/cpkit_events.py writes
-REFUSALS = {"locked": Locked, "refused": Refused}  # the variable `lock__refusal` of tasks in role lock
+Event = Mapping[str, Any]  # written by playbooks/plugins/callback/cpkit_events.py
+REFUSALS = {"locked": Locked, "refused": Refused}  # values of the task variable `lock__refusal`
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Outcome:
 
 
 def failure(outcome: Outcome) -> CpkitError:
-    """The first failure, on the first host by name; after a rescue, the failure that the rescue reports."""
+    """Convert the first failure, on the alphabetically first host, to an error. After a rescue, use its message."""
     failed = [event for event in outcome.failures if event["task"] == outcome.failures[0]["task"]]
     host = min(str(event["host"]) for event in failed)
     first = [event for event in outcome.failures if event["host"] == host][-1]
@@ -59,19 +59,19 @@ class Play:
     check: bool = False
     diff: bool = False
     limit: str = ""
-    tags: str = ""  # of the plays to run; all if empty
+    tags: str = ""  # the plays to run, by default all
     variables: Mapping[str, Any] = field(default_factory=dict)
     become_password: str = field(default="", repr=False)
     vault_ids: tuple[str, ...] = ()
 
     def without(self, names: Collection[str]) -> "Play":
-        """The same play, but not on these hosts."""
+        """Return the same play without these hosts."""
         left_out = [f"!{name}" for name in sorted(names)]
         return replace(self, limit=":".join([self.limit or "all", *left_out])) if names else self
 
 
 def play_on(cluster: Cluster, playbook: str, *, limit: str = "", tags: str = "", **variables: object) -> Play:
-    """A playbook on a cluster, with these variables."""
+    """Return a play that runs a playbook on a cluster with these extra variables."""
     password = cluster.sudo_password
     return Play(
         playbook,
@@ -85,7 +85,7 @@ def play_on(cluster: Cluster, playbook: str, *, limit: str = "", tags: str = "",
 
 
 def argv(play: Play) -> list[str]:
-    """The arguments of ansible-playbook, after its name; never a secret."""
+    """Return the arguments for ansible-playbook, which never contain a secret."""
     words = ["--inventory", str(play.inventory), str(ansible_root() / "playbooks" / play.playbook)]
     words += [word for vault_id in play.vault_ids for word in ("--vault-id", vault_id)]
     words += ["--check"] if play.check else []
@@ -98,47 +98,46 @@ def argv(play: Play) -> list[str]:
 
 
 def _without_templates(value: Any) -> Any:
-    """Have Ansible take text as it is: some of it comes from nodes, and a template runs commands here."""
+    """Mark text as unsafe, because some of it comes from nodes, and a template can run commands on this machine."""
     if isinstance(value, str):
         return {"__ansible_unsafe": value} if may_be_template(value) else value
     if isinstance(value, Mapping):
-        return {name: _without_templates(each) for name, each in value.items()}
-    return [_without_templates(each) for each in value] if isinstance(value, Collection) else value
+        return {name: _without_templates(item) for name, item in value.items()}
+    return [_without_templates(item) for item in value] if isinstance(value, Collection) else value
 
 
 def equivalent(play: Play) -> str:
-    """The command line that does the same without cpkit."""
+    """Return the ansible-playbook command line that does the same without cpkit."""
     ask = ["--ask-become-pass"] if play.become_password else []
     line = shlex.join(["ansible-playbook", *argv(play), *ask])
     return f"ANSIBLE_CONFIG={shlex.quote(str(configuration()))} {line}"
 
 
 def program() -> str:
-    """The path of ansible-playbook, which is installed with cpkit."""
+    """Return the path of the ansible-playbook that was installed with cpkit."""
     beside = Path(sys.executable).with_name("ansible-playbook")
-    found = str(beside) if beside.is_file() else shutil.which("ansible-playbook")
-    if not found:
+    path = str(beside) if beside.is_file() else shutil.which("ansible-playbook")
+    if not path:
         raise CpkitError(
-            "ansible-playbook is not installed beside cpkit",
-            hint="It comes with cpkit; reinstall cpkit, for example: pipx reinstall cpkit",
+            "ansible-playbook is missing from cpkit's Python environment",
+            hint="It is a dependency of cpkit. Reinstall cpkit, for example with: pipx reinstall cpkit",
         )
-    return found
+    return path
 
 
 def configuration() -> Path:
     return ansible_root() / "playbooks" / "ansible.cfg"
 
 
-# Ansible validates the arguments of each role on each host in tasks with this tag; cpkit has validated the inventory.
+# Ansible validates role arguments on each host in tasks with this tag. cpkit has already validated the inventory.
 SKIP_VALIDATION = ("--skip-tags", "always")
 
 
 def run(play: Play, *, log: Path, on_event: Callable[[Event], None], keep_open: tuple[int, ...] = ()) -> Outcome:
-    """Run a play, and report each event as it comes; the whole output goes to the log.
+    """Run a play, report each event as it happens, and write Ansible's output to the log.
 
-    A CpkitError is raised only when Ansible could not run at all; failed hosts are in the outcome. Descriptors in
-    `keep_open` stay open in Ansible and its workers for as long as any of them lives. When something is raised here,
-    Ansible is stopped.
+    Failed hosts are reported in the outcome. CpkitError is raised only if Ansible could not run at all. Ansible and its
+    workers inherit the descriptors in `keep_open`. Any exception, including one from `on_event`, terminates Ansible.
     """
     hosts, failures = {}, []
     events, write = os.pipe()
@@ -152,24 +151,24 @@ def run(play: Play, *, log: Path, on_event: Callable[[Event], None], keep_open: 
         code = process.wait()
     on_event({"event": "exit", "code": code})
     if code and not failures:
-        raise CpkitError(_reason(log, code), hint=f"The whole output is in {log}")
-    return Outcome(code, hosts, tuple(failures) if code else ())  # what was rescued has not failed
+        raise CpkitError(_reason(log, code), hint=f"The full output is in {log}")
+    return Outcome(code, hosts, tuple(failures) if code else ())  # rescued failures do not count
 
 
 @contextmanager
 def _started(play: Play, log: Path, events: int, keep_open: tuple[int, ...]) -> Iterator[subprocess.Popen[bytes]]:
     ask = ["--become-password-file", "-"] if play.become_password else []
-    # The user's own settings of Ansible could keep payloads with keys in files, or accept any host.
+    # The user's own Ansible settings could leave keys in files on the nodes, or accept unknown host keys.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ANSIBLE_")}
     environment |= {
         "ANSIBLE_CONFIG": str(configuration()),
-        # Otherwise a hosts file that cannot be read has no hosts, and every play succeeds.
+        # Otherwise an unreadable hosts file counts as empty, and every play succeeds.
         "ANSIBLE_INVENTORY_UNPARSED_FAILED": "true",
         "CPKIT_EVENTS": str(events),
         "LC_ALL": "C.UTF-8",  # Ansible refuses to run with C, or with a locale that is not installed
         "NO_COLOR": "1",
     }
-    variables = log.with_suffix(".variables.json")  # an argument may have no more than 128 KiB
+    variables = log.with_suffix(".variables.json")  # a command-line argument is limited to 128 KiB
     variables.write_text(json.dumps(_without_templates(play.variables)))
     words = [*argv(replace(play, variables={})), "--extra-vars", f"@{variables}"]
     try:
@@ -196,7 +195,7 @@ def _started(play: Play, log: Path, events: int, keep_open: tuple[int, ...]) -> 
 
 @contextmanager
 def _password(secret: str) -> Iterator[int]:
-    """A standard input with the become password, which is then in no argument, environment or file."""
+    """Provide a pipe with the become password, which keeps it out of arguments, the environment, and files."""
     if not secret:
         yield subprocess.DEVNULL
         return

@@ -1,4 +1,4 @@
-"""Bootstrap a cluster, or continue a bootstrap that was interrupted."""
+"""Bootstrap a cluster, or resume an interrupted bootstrap."""
 
 import time
 from dataclasses import asdict, dataclass, replace
@@ -30,43 +30,43 @@ from cpkit.waiting import SLOW_HOSTS, scaled
 
 HEADLINES = {
     "new": "Create a new cluster",
-    "begun": "Resume the bootstrap of an earlier run",
+    "begun": "Resume an interrupted bootstrap",
     "running": "The cluster is running; nothing will be restarted",
 }
 
 
-def format_bootstrap_plan(cluster: Cluster, found: BootstrapStage) -> str:
-    """Format the plan, one line for each node."""
+def format_bootstrap_plan(cluster: Cluster, progress: BootstrapStage) -> str:
+    """Format the plan, with one line per node."""
     spec = cluster.spec
     lines = [
-        f"{HEADLINES[found.stage]}:",
+        f"{HEADLINES[progress.stage]}:",
         f"  {cluster.name}, Kubernetes {spec.kubernetes}, etcd {spec.etcd}, endpoint {cluster.endpoint}",
         "",
     ]
     width = max(len(node.name) for node in cluster.nodes)
     for node in cluster.nodes:
-        absent = found.absent.get(node.name, ())
-        what = f"+ {', '.join(absent)}" if absent else "= running"
-        lines.append(f"  {node.name:{width}}  {node.address:15}  {what}")
+        absent = progress.absent.get(node.name, ())
+        services = f"+ {', '.join(absent)}" if absent else "= running"
+        lines.append(f"  {node.name:{width}}  {node.address:15}  {services}")
     return "\n".join(lines)
 
 
 ROLES = "Run the roles"
-HEALTHY_TIMEOUT = 90.0  # seconds a cluster may take to become healthy
-NODE_TIMEOUT = 5.0  # seconds more for each machine
-BALANCER_TIMEOUT = 15.0  # seconds after that for a load balancer that is only slow
+HEALTHY_TIMEOUT = 90.0  # seconds for the cluster to become healthy
+NODE_TIMEOUT = 5.0  # additional seconds per host
+BALANCER_TIMEOUT = 15.0  # additional seconds for an unreachable host, which may only be slow
 
 
 @dataclass(frozen=True)
 class BootstrapOptions:
-    """What the user asked for."""
+    """The options of `cpkit bootstrap`."""
 
     ignore: frozenset[str] = frozenset()
     dry_run: bool = False
     diff: bool = False
     kubeconfig: Path | None = None
     merge: bool = False
-    kubelets: bool = False  # also on a control plane that the first release installed without them
+    kubelets: bool = False  # add kubelets to a control plane that the first release installed without them
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class BootstrapResult:
 
 
 def bootstrap(cluster: Cluster, options: BootstrapOptions, listener: Listener, *, confirm: Confirm) -> BootstrapResult:
-    """Bring a cluster up, or finish what an earlier run began; running services are not restarted."""
+    """Create a cluster, or finish an earlier bootstrap. Running services are not restarted."""
     kubeconfig = options.kubeconfig or kube.default_kubeconfig_path(cluster.name)
     _check_local_setup(cluster, options, kubeconfig)
     variables = {"cluster_add_kubelets": "true"} if options.kubelets else {}
@@ -92,34 +92,34 @@ def bootstrap(cluster: Cluster, options: BootstrapOptions, listener: Listener, *
     command = ansible.equivalent(play)
     with open_change(cluster, "bootstrap", listener) as plays:
         run = plays.run
-        with plays.step("Look at the machines"):
+        with plays.step("Read the state of the hosts"):
             snapshot = collect(cluster)
             if options.kubelets:
                 snapshot = snapshot.with_kubelets()
             try:
-                found = _require_possible(cluster, snapshot)
+                progress = _require_possible(cluster, snapshot)
             except CpkitError:
-                # What it advises is for this cluster, and these machines may serve another.
+                # The error's advice assumes that the hosts belong to this cluster, so check that first.
                 require_preflight(cluster, listener, ignore=frozenset(IGNORABLE), quick=True)
                 raise
-        with plays.step("Check the machines"):
-            silent = set() if found.stage == "new" else _dispensable_and_silent(snapshot)
-            for name in silent:
-                listener.say(f"{name} is unreachable and is skipped")
+        with plays.step("Run the preflight checks"):
+            skipped = set() if progress.stage == "new" else _skippable_hosts(snapshot)
+            for name in skipped:
+                listener.say(f"{name} is unreachable; skipping it")
             present = replace(
                 cluster,
-                load_balancers=tuple(node for node in cluster.load_balancers if node.name not in silent),
-                workers=tuple(node for node in cluster.workers if node.name not in silent),
+                load_balancers=tuple(node for node in cluster.load_balancers if node.name not in skipped),
+                workers=tuple(node for node in cluster.workers if node.name not in skipped),
             )
-            require_preflight(present, listener, ignore=options.ignore, quick=found.stage == "running")
-        run.write("plan", stage=found.stage, absent=found.absent, command=command)
+            require_preflight(present, listener, ignore=options.ignore, quick=progress.stage == "running")
+        run.write("plan", stage=progress.stage, absent=progress.absent, command=command)
         if not options.dry_run:
-            confirm(format_bootstrap_plan(cluster, found))
-        with plays.step("Get the binaries"):
+            confirm(format_bootstrap_plan(cluster, progress))
+        with plays.step("Fetch the binaries"):
             fetch_binaries(cluster, listener)
         run.report(dry_run=options.dry_run, command=command, findings=[])
-        with monitored(plays, monitor_api(cluster) if found.stage == "running" else None) as seen:
-            with plays.step("Compare the machines" if options.dry_run else ROLES):
+        with monitored(plays, monitor_api(cluster) if progress.stage == "running" else None) as monitor:
+            with plays.step("Compare the hosts with the inventory" if options.dry_run else ROLES):
                 outcome = apply_roles(plays, play)
             run.report(changed=outcome.changed, hosts=outcome.hosts)
             findings: tuple[Finding, ...] = ()
@@ -135,7 +135,7 @@ def bootstrap(cluster: Cluster, options: BootstrapOptions, listener: Listener, *
             changed=outcome.changed,
             seconds=time.time() - run.started,
             findings=findings,
-            availability=seen.availability,
+            availability=monitor.availability,
             kubeconfig=kubeconfig,
             directory=run.directory,
             command=command,
@@ -143,8 +143,8 @@ def bootstrap(cluster: Cluster, options: BootstrapOptions, listener: Listener, *
 
 
 def _require_possible(cluster: Cluster, snapshot: Snapshot) -> BootstrapStage:
-    found = bootstrap_stage(snapshot)
-    if found.stage == "new":
+    progress = bootstrap_stage(snapshot)
+    if progress.stage == "new":
         require_odd_control_plane(len(cluster.control_plane))
     require_inventory_versions(snapshot)
     if snapshot.workers:
@@ -152,19 +152,19 @@ def _require_possible(cluster: Cluster, snapshot: Snapshot) -> BootstrapStage:
     kubelets = (*snapshot.control_plane.items(), *snapshot.workers.items())
     refuse_taken_names(snapshot, [name for name, node in kubelets if node.host and not node.host.cluster])
     refuse_newer_kubelets(snapshot, [name for name, node in snapshot.kubelets.items() if node.host])
-    return found
+    return progress
 
 
 def _check_local_setup(cluster: Cluster, options: BootstrapOptions, kubeconfig: Path) -> None:
-    """Fail on local mistakes before connecting to any machine."""
+    """Report local problems before connecting to any host."""
     ansible.program()
     require_known(options.ignore, IGNORABLE, "a preflight check that can be ignored")
     if not options.dry_run:
         kube.check_kubeconfig_path(kubeconfig, cluster.name, merge=options.merge)
 
 
-def _dispensable_and_silent(snapshot: Snapshot) -> set[str]:
-    """The workers that do not answer, and the load balancers as long as another one does."""
+def _skippable_hosts(snapshot: Snapshot) -> set[str]:
+    """Return the unreachable workers, and the unreachable load balancers if at least one is reachable."""
     workers, balancers = (
         {name for name, facts in group.items() if facts.host is None}
         for group in (snapshot.workers, snapshot.load_balancers)
@@ -173,19 +173,21 @@ def _dispensable_and_silent(snapshot: Snapshot) -> set[str]:
 
 
 def _await_health(cluster: Cluster, listener: Listener) -> tuple[Finding, ...]:
-    """Wait until the cluster is healthy; it may lack workers, and a load balancer as long as another one answers."""
+    """Wait until the cluster is healthy, ignoring the unreachable hosts that it can do without."""
 
     def check(snapshot: Snapshot) -> tuple[Finding, ...]:
-        silent = _dispensable_and_silent(snapshot)
-        return tuple(finding for finding in judge(snapshot) if finding.node not in silent)
+        skipped = _skippable_hosts(snapshot)
+        return tuple(finding for finding in judge(snapshot) if finding.node not in skipped)
 
     deadline = HEALTHY_TIMEOUT + NODE_TIMEOUT * len(cluster.nodes)
     snapshot, findings = wait_until_healthy(lambda: collect(cluster), check, deadline=deadline, show=listener.status)
     say_findings([finding for finding in findings if finding.blocks], listener)
-    problem = f"everything is installed, but not healthy after {scaled(deadline):.0f} s"
+    problem = f"everything is installed, but the cluster is not healthy after {scaled(deadline):.0f} s"
     raise_blocking(
-        findings, problem, f"See: cpkit health. Once that is fixed, run the same command again.\n  {SLOW_HOSTS}"
+        findings,
+        problem,
+        f"Run cpkit health for details. Fix the problem, then run the same command again.\n  {SLOW_HOSTS}",
     )
-    if _dispensable_and_silent(snapshot):
+    if _skippable_hosts(snapshot):
         return wait_until_healthy(lambda: collect(cluster), judge, deadline=BALANCER_TIMEOUT)[1]
     return findings

@@ -118,4 +118,4 @@ def test_a_playbook_refuses_without_cpkit_as_well(inventory: Path, tool: str, pl
         timeout=120,
         check=False,
     )
-    assert f"{tool} runs the control plane of prod" in " ".join(done.stdout.split())
+    assert f"{tool} manages the control plane of prod" in " ".join(done.stdout.split())

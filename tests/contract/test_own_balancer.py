@@ -83,5 +83,5 @@ def test_a_dry_run_does_not_ask(tmp_path: Path) -> None:
 def test_a_balancer_that_answers_others_but_no_node_is_named_soon(tmp_path: Path) -> None:
     with balancer(tmp_path, lost=4) as port:  # the fifth to connect is the machine that runs cpkit
         outcome = reach(tmp_path, port)
-    with pytest.raises(CpkitError, match=f"127.0.0.1:{port}.* does not answer here.*timed out.*IP preservation"):
+    with pytest.raises(CpkitError, match=f"127.0.0.1:{port}.* is unreachable.*timed out.*IP preservation"):
         raise ansible.failure(outcome)

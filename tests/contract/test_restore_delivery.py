@@ -43,13 +43,13 @@ def files(folder: Path) -> list[str]:
 
 def test_a_received_snapshot_is_for_its_owner_alone(tmp_path: Path) -> None:
     data, folder = snapshot(), tmp_path / "restore"
-    assert receive(folder, data, command="look") == {"there": False}
+    assert receive(folder, data, command="look") == {"present": False}
     assert not folder.exists()
-    assert receive(folder, data) == {"there": True}
+    assert receive(folder, data) == {"present": True}
     path = folder / f"{hashlib.sha256(data).hexdigest()}.db"
     assert path.read_bytes() == data
     assert (stat.S_IMODE(folder.stat().st_mode), stat.S_IMODE(path.stat().st_mode)) == (0o700, 0o600)
-    assert receive(folder, data, command="look") == {"there": True}
+    assert receive(folder, data, command="look") == {"present": True}
 
 
 def test_a_snapshot_that_has_changed_since_is_sent_again(tmp_path: Path) -> None:
@@ -57,8 +57,8 @@ def test_a_snapshot_that_has_changed_since_is_sent_again(tmp_path: Path) -> None
     receive(tmp_path, data)
     path = next(tmp_path.iterdir())
     path.write_bytes(flip_bit(data, 500))
-    assert receive(tmp_path, data, command="look") == {"there": False}
-    assert receive(tmp_path, data) == {"there": True}
+    assert receive(tmp_path, data, command="look") == {"present": False}
+    assert receive(tmp_path, data) == {"present": True}
     assert path.read_bytes() == data
 
 
@@ -70,7 +70,7 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
     folder.mkdir()
     path = folder / f"{hashlib.sha256(data).hexdigest()}.db"
     path.symlink_to(elsewhere)
-    assert receive(folder, data, command="look") == {"there": False}
+    assert receive(folder, data, command="look") == {"present": False}
     receive(folder, data)
     assert not path.is_symlink()
 
@@ -81,7 +81,7 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
         (lambda data: data[:-1], "99999 of 100000 bytes"),
         (lambda _: b"", "0 of 100000 bytes"),
         (lambda data: data + b"x", "100001 of 100000 bytes"),
-        (lambda data: flip_bit(data, 5), "with another SHA-256"),
+        (lambda data: flip_bit(data, 5), "SHA-256 does not match"),
     ],
     ids=["cut", "empty", "longer", "flipped"],
 )

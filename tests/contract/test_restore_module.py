@@ -353,7 +353,7 @@ def test_etcds_data_is_not_moved_while_it_runs(node: Node) -> None:
     node.run_stage("prepared")
     node.set_stage("quiet")
     (node.root / "stubborn").touch()
-    assert "etcd runs, and its data must not be moved under it" in node.run_stage("switched").problem
+    assert "etcd did not stop" in node.run_stage("switched").problem
     assert content(node.data) == "old"
 
 
@@ -394,7 +394,7 @@ def test_a_rollback_is_refused_once_etcd_may_have_started(node: Node, stage: str
     node.run_stage("prepared")
     node.set_stage(stage)
     for check in (True, False):
-        assert "etcd may have taken writes on the new data" in node.run_stage("aborting", check=check).problem
+        assert "etcd may have accepted writes" in node.run_stage("aborting", check=check).problem
     assert node.stage == stage
 
 
@@ -412,14 +412,14 @@ def test_during_a_rollback_every_other_stage_is_refused(node: Node) -> None:
 def test_no_stage_can_be_skipped(node: Node, before: str, stage: str) -> None:
     node.run_stage("begun")
     node.set_stage(before)
-    assert f"the restore is {before} here, and not" in node.run_stage(stage).problem
+    assert f"the restore is at stage {before} on this node, and must be" in node.run_stage(stage).problem
     assert (content(node.data), node.stage) == ("old", before)
 
 
 def test_another_restore_is_refused_until_this_one_is_done(node: Node) -> None:
     node.run_stage("begun")
     for stage in ("begun", "prepared", "aborting"):
-        assert f"a restore of {BACKUP} is in progress here" in node.run_stage(stage, restore="another").problem
+        assert f"a restore of {BACKUP} is in progress on this node" in node.run_stage(stage, restore="another").problem
     node.set_stage("done")
     assert node.run_stage("begun", restore="another").changed
     assert json.loads(node.marker.read_text())["restore"] == "another"

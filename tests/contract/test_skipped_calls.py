@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -56,7 +57,7 @@ def test_the_facts_show_every_difference_that_the_module_finds(tmp_path, monkeyp
     ]
     call = {"files": files, "directories": directories}
     assert run_module("cpkit_files", call).changed
-    assert os.system(f"cd {tmp_path}; {DRIFT.get(drift, 'true')}") == 0
+    subprocess.run(["sh", "-ec", DRIFT.get(drift, "true")], cwd=tmp_path, check=True)
 
     inspect = {"inspect_paths": [f"{tmp_path}/*", f"{tmp_path}/obsolete"], "inspect_units": ["a.service"]}
     facts = run_module("cpkit_lock", {"state": "read", "owner": "", "cluster": "prod", **inspect}, **host).values

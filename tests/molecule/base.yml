@@ -1,6 +1,6 @@
 ---
 # The common configuration of all scenarios. Run one from tests/: molecule --base-config molecule/base.yml test -s pki
-# Machines come from `cpkit lab`; its inventory is used with the variables of playbooks/site.yml.
+# The hosts come from `cpkit lab`. Its inventory is used with the variables of playbooks/site.yml.
 prerun: false
 dependency:
   name: galaxy

@@ -1,4 +1,4 @@
-"""Adopt the CAs that the nodes hold, or create those of a new cluster, in the controller's memory."""
+"""Read the CAs that the nodes have, or create them for a new cluster, in the controller's memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cpkit.pki.authorities import adopt_authorities, new_authorities, refuse_los
 
 
 class ActionModule(ActionBase):
-    """Returns the shared files; the task must set `no_log` and `run_once`."""
+    """Returns the files that all control-plane nodes share. The task must set `no_log` and `run_once`."""
 
     TRANSFERS_FILES = False
 
@@ -27,7 +27,7 @@ class ActionModule(ActionBase):
             )
             authorities = adopt_authorities(
                 {name: node["files"] for name, node in nodes.items()},
-                # What joins or is restored belongs to a cluster, and never gets new CAs.
+                # A joining or restored node belongs to an existing cluster, so it never gets new CAs.
                 started=bool(joining) or any(node["started"] for node in nodes.values()),
             )
         except CpkitError as error:

@@ -1,4 +1,4 @@
-"""Send the binaries that a node lacks from the controller's verified cache, and install them."""
+"""Send a node's missing binaries from the controller's verified cache, and install them."""
 
 import shlex
 from collections.abc import Iterator
@@ -58,7 +58,7 @@ def _installed_paths(binaries: list[dict[str, Any]], select: list[str] | None) -
 
 
 class ActionModule(ActionBase):
-    """Sends each content once, whatever the number of its names."""
+    """Sends binaries with the same content only once."""
 
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
@@ -93,13 +93,13 @@ class ActionModule(ActionBase):
                 self._send(by_checksum[sha256], path)
             result = self._execute_module("cpkit_binaries", wanted, task_vars=task_vars)
         if result.get("missing"):
-            raise AnsibleActionFail("the transfer of the binaries was cut short; check the connection to this host")
+            raise AnsibleActionFail("the binaries were not transferred completely; check the connection to this host")
         return result
 
     def _send(self, binary: Binary, path: str) -> None:
         """Write a binary to the staging directory as root, so that it never passes through the login user's home."""
         with binary.path.open("rb") as file:
-            while part := file.read(PART_SIZE):  # the module has deleted what an earlier transfer left there
+            while part := file.read(PART_SIZE):  # the module has deleted any earlier partial transfer
                 done = self._low_level_execute_command(f"cat >> {shlex.quote(path)}", in_data=part)
                 if done["rc"]:
                     raise AnsibleActionFail(f"cannot write {binary.name} to {path}: {done['stderr'].strip()}")

@@ -24,7 +24,7 @@ from cpkit.pki.leaves import (
 )
 from cpkit.processes import read_secrets
 
-# Clients of the API read their certificate again only after minutes, and it refuses an expired one meanwhile.
+# API clients take minutes to reload their certificates, and the API server rejects an expired one in the meantime.
 CLIENTS = {
     "controller-manager": ("kube-controller-manager",),
     "scheduler": ("kube-scheduler",),
@@ -34,11 +34,13 @@ CLIENTS = {
 
 
 class ActionModule(ActionBase):
-    """Installs one of these; the task must set `no_log`.
+    """Installs files, depending on the arguments. The task must set `no_log`.
 
-    `request`: keys and signing requests for these names. `signed`: certificates that another CA signed.
-    `descriptor`: the CAs behind it and what they issue. `renew`: these certificates, by the CAs in `authorities`.
-    Otherwise `authorities` and every certificate that is missing or does not fit.
+    - `request`: keys and signing requests for the named certificates.
+    - `signed`: certificates that an external CA has signed.
+    - `descriptor`: the CAs that are read from this file descriptor, and certificates that they issue.
+    - `renew`: the selected certificates, signed by the CAs in `authorities`.
+    - Otherwise: the CAs in `authorities`, and each certificate that is missing or does not match the inventory.
     """
 
     TRANSFERS_FILES = False
@@ -51,7 +53,7 @@ class ActionModule(ActionBase):
         if own and uses_kubelets_as_administrator(arguments["held"]):
             refusal = self._bind_api_servers(task_vars)
             if refusal and arguments.get("signed") is not None:
-                return {"failed": True, "msg": f"the API does not let API servers use the kubelets: {refusal}"}
+                return {"failed": True, "msg": f"cannot grant the API servers access to the kubelets: {refusal}"}
             node = replace(node, bound=not refusal)
         try:
             files = _files(node, arguments)
@@ -73,18 +75,18 @@ class ActionModule(ActionBase):
         return result | {"expired": expired if result.get("changed") else []}
 
     def _bind_api_servers(self, task_vars: dict[str, Any] | None) -> str:
-        """Give API servers the role that their next certificate needs; return why that is impossible now.
+        """Bind API servers to the role that their next certificate needs. Return the error, or an empty string.
 
-        They keep the rights of earlier releases until then, so that they reach the kubelets all the time.
+        Until the binding exists, they keep the admin privileges of earlier releases, so they can still reach kubelets.
         """
-        from cpkit.kube import KUBECTL  # takes long to import, and is needed once for a cluster
+        from cpkit.kube import KUBECTL  # slow to import, and needed only once per cluster
 
         if self._task.check_mode:
             return ""
         argv = [*KUBECTL, "--request-timeout=20s", "create", "clusterrolebinding", *KUBELET_CLIENT_BINDING]
         done = self._execute_module("ansible.legacy.command", {"argv": argv}, task_vars=task_vars)
-        said = str(done.get("stderr") or done.get("msg", ""))
-        return "" if done.get("rc") == 0 or "already exists" in said else said
+        error = str(done.get("stderr") or done.get("msg", ""))
+        return "" if done.get("rc") == 0 or "already exists" in error else error
 
 
 def _files(node: NodeIdentity, arguments: dict[str, Any]) -> tuple[NodeFile, ...]:

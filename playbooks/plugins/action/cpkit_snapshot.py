@@ -1,4 +1,4 @@
-"""Stream the snapshot of a backup, decrypted on the way, from the store into a root-only directory on the node."""
+"""Decrypt a backup's etcd snapshot, and stream it into a root-only directory on the node."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
     from cpkit.inventory.cluster import Cluster
 
-SLOWEST = 1 << 20  # bytes a second; a slower transfer times out
+SLOWEST = 1 << 20  # bytes per second; a slower transfer times out
 
-# What runs on the node, as root: it has the name of the snapshot only when every byte of it is right and on the disk.
+# This runs on the node as root. The snapshot gets its final name only after it is verified and synced to disk.
 RECEIVE = r"""
 import hashlib, json, os, sys, tempfile
 folder, sha256, size, look = sys.argv[1], sys.argv[2], int(sys.argv[3]), sys.argv[4] == "look"
@@ -40,8 +40,8 @@ def read(stream, target=None):
     return digest.hexdigest()
 
 if look:
-    there = os.path.isfile(path) and not os.path.islink(path) and read(open(path, "rb")) == sha256
-    print(json.dumps({"there": there}))
+    present = os.path.isfile(path) and not os.path.islink(path) and read(open(path, "rb")) == sha256
+    print(json.dumps({"present": present}))
     sys.exit(0)
 os.umask(0o077)
 os.makedirs(folder, mode=0o700, exist_ok=True)
@@ -52,12 +52,11 @@ for name in os.listdir(folder):
 descriptor, temporary = tempfile.mkstemp(dir=folder, prefix=".part-")
 try:
     with os.fdopen(descriptor, "wb") as target:
-        found, arrived = read(sys.stdin.buffer, target), target.tell()
+        received, arrived = read(sys.stdin.buffer, target), target.tell()
         target.flush()
         os.fsync(target.fileno())
-    if found != sha256:
-        what = "%d of %d bytes" % (arrived, size) if arrived != size else "with another SHA-256"
-        sys.exit("the snapshot arrived " + what)
+    if received != sha256:
+        sys.exit("received %d of %d bytes" % (arrived, size) if arrived != size else "its SHA-256 does not match")
     os.rename(temporary, path)
 except BaseException:
     if os.path.exists(temporary):
@@ -65,12 +64,12 @@ except BaseException:
     raise
 directory = os.open(folder, os.O_RDONLY)
 os.fsync(directory)
-print(json.dumps({"there": True}))
+print(json.dumps({"present": True}))
 """
 
 
 class ActionModule(ActionBase):
-    """The key comes by an inherited descriptor, and the snapshot is never written to the operator's disk."""
+    """Reads the key from an inherited descriptor. The snapshot is never written to the controller's disk."""
 
     TRANSFERS_FILES = False
 
@@ -82,12 +81,12 @@ class ActionModule(ActionBase):
         node = next(node for node in cluster.control_plane if node.name == variables["inventory_hostname"])
         try:
             with connect(node) as connection:
-                there = self._receive(connection, "look")
-                if not there and not self._task.check_mode:
+                present = self._receive(connection, "look")
+                if not present and not self._task.check_mode:
                     self._send(connection, cluster)
         except CpkitError as error:
             raise AnsibleActionFail(f"{error}. {error.hint}".strip()) from error
-        return {"changed": not there}
+        return {"changed": not present}
 
     def _send(self, connection: Connection, cluster: Cluster) -> None:
         wanted = self._task.args
@@ -102,4 +101,4 @@ class ActionModule(ActionBase):
         done = connection.run(argv, stdin=stdin, sudo=True, timeout=60 + int(wanted["size"]) / SLOWEST)
         if done.rc:
             raise CpkitError(f"the snapshot could not be written: {done.last_error}", node=connection.node.name)
-        return bool(json.loads(done.stdout)["there"])
+        return bool(json.loads(done.stdout)["present"])

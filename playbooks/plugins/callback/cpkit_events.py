@@ -1,13 +1,13 @@
-"""Write what a play does as JSON lines, for cpkit to follow; silent unless $CPKIT_EVENTS names a descriptor."""
+"""Report the progress of a playbook to cpkit, and track which hosts have current facts."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 name: cpkit_events
 type: aggregate
-short_description: JSON lines for cpkit
-description: One line for each start and end of a task on a host. A task with C(no_log) shows no result.
-requirements: ["CPKIT_EVENTS names an open file descriptor"]
+short_description: Write playbook events as JSON lines for cpkit
+description: Writes a line when a task starts, and when it ends on each host. Results of C(no_log) tasks are omitted.
+requirements: ["Events are written only if CPKIT_EVENTS is an open file descriptor"]
 """
 
 import gc
@@ -20,14 +20,14 @@ from typing import Any
 
 from ansible.plugins.callback import CallbackBase
 
-# Ansible forks a worker for each task on each host. What lookups and actions need is imported once, here:
-# that takes ten times as long as the rest of a worker's work.
+# Ansible forks a worker for each task on each host. The modules that lookups and actions need are imported once
+# here, because importing them takes ten times as long as the rest of a worker's job.
 import cpkit.pki.csr
 import cpkit.runs.cluster_lock  # noqa: F401
 from cpkit.host_state import CURRENT
 from cpkit.processes import die_with_parent
 
-# Each worker has a session of its own: one that starts just when Ansible is told to end would go on alone.
+# Each worker has its own session, so one that starts while Ansible is being terminated would otherwise keep running.
 _forking: list[int] = []
 os.register_at_fork(
     before=lambda: _forking.append(os.getpid()),
@@ -39,7 +39,7 @@ os.register_at_fork(after_in_child=gc.freeze)
 
 
 class CallbackModule(CallbackBase):
-    """Events: play, task, host (state ok, changed, failed, unreachable, skipped or ignored) and stats."""
+    """Writes play, task, host, and stats events. Host states: ok, changed, failed, unreachable, skipped, ignored."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
@@ -61,7 +61,7 @@ class CallbackModule(CallbackBase):
         self._write("play", name=play.get_name().strip())
 
     def v2_playbook_on_task_start(self, task: Any, is_conditional: bool) -> None:  # noqa: ARG002
-        role = task._role.get_name() if task._role else ""  # noqa: SLF001 - Ansible has no public way
+        role = task._role.get_name() if task._role else ""  # noqa: SLF001 - Ansible has no public attribute
         self._write("task", name=task.name or task.action, role=role)
 
     def v2_playbook_on_handler_task_start(self, task: Any) -> None:
@@ -88,18 +88,18 @@ class CallbackModule(CallbackBase):
             CURRENT.add(host)
         elif state not in {"ok", "skipped"} and not (state == "changed" and task.check_mode):
             CURRENT.discard(host)
-        shown: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         if state in {"failed", "unreachable"}:
-            shown["message"] = self._message(values, secret=bool(task.no_log))
-            if refusal := task.vars.get("lock__refusal"):  # so that cpkit need not know the task's name
-                shown["refusal"] = refusal
+            fields["message"] = self._message(values, secret=bool(task.no_log))
+            if refusal := task.vars.get("lock__refusal"):  # so that cpkit does not depend on task names
+                fields["refusal"] = refusal
         if not task.no_log:
-            # After a task with keys, a debug task lists the changed files as its message.
-            told = values["msg"] if isinstance(values.get("msg"), dict) else values
-            shown |= {key: told[key] for key in ("paths", "units", "warnings") if told.get(key)}
+            # A no_log task is followed by a debug task, whose message lists the changed files.
+            details = values["msg"] if isinstance(values.get("msg"), dict) else values
+            fields |= {key: details[key] for key in ("paths", "units", "warnings") if details.get(key)}
             if diff := values.get("diff"):
-                shown["diff"] = diff if isinstance(diff, list) else [diff]
-        self._write("host", host=host, task=task.name, state=state, **shown)
+                fields["diff"] = diff if isinstance(diff, list) else [diff]
+        self._write("host", host=host, task=task.name, state=state, **fields)
 
     @staticmethod
     def _message(values: dict[str, Any], *, secret: bool) -> str:

@@ -1,11 +1,11 @@
-"""Write what units need."""
+"""Format command-line flags for systemd units."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 name: cpkit_flags
-short_description: Flags as the lines of a systemd unit's command
-description: Each reaches the program as it is, whatever spaces, quotes, C(%) and C($) its value has.
+short_description: Format flags as the lines of a systemd unit's ExecStart
+description: Values reach the binary unchanged, even if they contain spaces, quotes, C(%), or C($).
 positional: _input
 options:
   _input:

@@ -1,25 +1,23 @@
-"""Look up what cpkit knows and roles need."""
+"""Look up values that cpkit computes for the roles."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 name: cpkit
-short_description: Versions, addresses, paths and the owner of the cluster's lock
+short_description: Look up versions, addresses, paths, and the owner of the cluster lock
 options:
   _terms:
     description:
       - C(etcd_version) is the version that O(etcd) selects for O(kubernetes).
-      - C(flannel_version), C(coredns_version), C(metrics_server_version) and C(pause_version) are of what nodes run
-        beside Kubernetes.
-      - C(runtime_versions) are those of containerd, runc and cni that go with O(kubernetes).
-      - C(image_files) are the names of the archives of O(images).
-      - C(address) is the address in O(network) with this O(number).
-      - C(lock_owner) is the owner of a lock that is taken from here.
-      - C(pki_paths) are the files that tell which certificates a node of this O(layout) lacks, C(request_paths) those
-        and its requests.
-      - C(secret_files) are files that cpkit passes by O(descriptor), as entries for C(cpkit_files).
-      - C(bindings) are the words of C(kubectl create clusterrolebinding) for each role that a new cluster needs.
-      - C(super_admin) is a new kubeconfig in C(system:masters), signed by O(authorities); the task must set C(no_log).
+      - C(flannel_version), C(coredns_version), C(metrics_server_version), and C(pause_version) are add-on versions.
+      - C(runtime_versions) are the versions of containerd, runc, and the CNI plugins for O(kubernetes).
+      - C(image_files) are the archive file names for O(images).
+      - C(address) is the address with this O(number) in O(network).
+      - C(lock_owner) is the name under which this machine acquires the cluster lock.
+      - C(pki_paths) are a node's PKI files in this O(layout). C(request_paths) also includes its signing requests.
+      - C(secret_files) are the files that cpkit passes through O(descriptor), as entries for C(cpkit_files).
+      - C(bindings) are the arguments of C(kubectl create clusterrolebinding) for each binding that a new cluster needs.
+      - C(super_admin) is a new C(system:masters) kubeconfig, signed by O(authorities). The task must set C(no_log).
     required: true
   kubernetes:
     description: A Kubernetes version.
@@ -28,18 +26,18 @@ options:
     description: The variable C(cluster_etcd_version).
     type: str
   images:
-    description: Names of images.
+    description: Image names.
     type: list
   layout:
-    description: How the control plane runs, as the variable C(cluster_layout).
+    description: The variable C(cluster_layout).
     type: str
     default: cpkit
     vars: [{name: cluster_layout}]
   network:
-    description: A network, as 10.96.0.0/12.
+    description: A CIDR, for example 10.96.0.0/12.
     type: str
   number:
-    description: The number of an address in its network.
+    description: The index of an address in its network.
     type: int
     default: 1
   descriptor:

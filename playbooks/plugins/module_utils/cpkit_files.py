@@ -1,4 +1,4 @@
-"""Write files on a node all at once and durably, and keep what they replace."""
+"""Write files on a node atomically and durably, and keep the files that they replace."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Plan:
         return [_diff(entry) for entry in self.files]
 
     def apply(self) -> None:
-        """Make directories, stage every file beside its target, then rename all of them back to back."""
+        """Create the directories, stage each file next to its target, and then rename all of them into place."""
         for entry in self.directories:
             path = Path(str(entry["path"]))
             make_folder(path)
@@ -35,12 +35,12 @@ class Plan:
         try:
             for entry in self.files:
                 if not entry.get("absent"):
-                    staged.append((_stage(entry), Path(str(entry["path"]))))  # noqa: PERF401 - each is to be removed
+                    staged.append((_stage(entry), Path(str(entry["path"]))))  # noqa: PERF401 - a failure must remove those staged so far
             for temporary, path in staged:
                 temporary.rename(path)
         except BaseException:
             for temporary, _ in staged:
-                temporary.unlink(missing_ok=True)  # may hold a key
+                temporary.unlink(missing_ok=True)  # it may contain a key
             raise
         for entry in self.files:
             if entry.get("absent"):
@@ -77,7 +77,7 @@ class Checksums:
 
 
 def make_folder(path: Path, mode: int = 0o755) -> None:
-    """Make a folder and its missing parents. Root's umask may be narrow, and services have users of their own."""
+    """Create a directory and its parents, ignoring root's umask, because services run as their own users."""
     if not path.is_dir():
         make_folder(path.parent)
         path.mkdir(mode=mode, exist_ok=True)
@@ -85,18 +85,18 @@ def make_folder(path: Path, mode: int = 0o755) -> None:
 
 
 def is_mount(path: Path) -> bool:
-    """Whether something is mounted there, also a folder of the same disk, which Path.is_mount() does not notice."""
+    """Whether a path is a mount point. Path.is_mount() misses bind mounts from the same file system."""
     places = (line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines())
     return str(path.resolve()) in {place.replace(r"\040", " ") for place in places}
 
 
 def write_file(path: Path, content: str, mode: str = "0644") -> None:
-    """Write one of root's files all at once."""
+    """Write a root-owned file atomically."""
     rename_synced(_stage({"path": path, "content": content, "mode": mode}, (os.geteuid(), os.getegid())), path)
 
 
 def sync(path: Path) -> None:
-    """Wait until a file, or the names in a directory, are on the disk."""
+    """Flush a file, or a directory's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -105,7 +105,7 @@ def sync(path: Path) -> None:
 
 
 def rename_synced(temporary: Path, path: Path) -> None:
-    """Rename a complete file or link: after a power cut there is either all of it, or what was there before."""
+    """Rename a complete file or link, so that a power failure leaves either the old or the new one."""
     if not temporary.is_symlink():
         sync(temporary)
     temporary.rename(path)
@@ -117,7 +117,7 @@ def replace_link(path: Path, target: str) -> None:
 
 
 def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
-    """Copy files into a folder for root alone; what was kept first stays. With `absent`, note those that are new."""
+    """Copy files into a root-only directory, unless it has a copy already. With `absent`, also record new files."""
     for path in paths:
         source, target = Path(path), Path(folder) / path.lstrip("/")
         mark, new = target.with_name(f"{target.name}{ABSENT}"), not os.path.lexists(source)
@@ -129,7 +129,7 @@ def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
             write_file(mark, "")
         elif source.is_symlink():
             replace_link(target, str(source.readlink()))
-            # Next to the link that selects a version: the version before it.
+            # Record the previous version next to the link that selects the current one.
             replace_link(source.with_name("before"), str(source.readlink()))
         elif source.is_file():
             status = source.stat()
@@ -140,14 +140,14 @@ def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
 
 
 def kept(folder: str) -> list[dict[str, object]]:
-    """The files in the folder, as entries that put them back."""
+    """Return the kept files as entries that restore them."""
     root = Path(folder)
     paths = sorted(path for path in root.rglob("*") if path.is_symlink() or path.is_file())
     return [_entry(path, f"/{path.relative_to(root)}") for path in paths if not path.name.startswith(STAGED)]
 
 
 def remove_kept(folder: str) -> None:
-    """Remove the folder at once, so that half of it is never put back."""
+    """Remove the kept files atomically, so that a rollback never restores only some of them."""
     root = Path(folder)
     removed = root.with_name(f".{root.name}.removed")
     shutil.rmtree(removed, ignore_errors=True)
@@ -156,12 +156,12 @@ def remove_kept(folder: str) -> None:
     shutil.rmtree(removed)
 
 
-STAGED = ".cpkit-"  # how the names of incomplete files begin
-ABSENT = ".cpkit-absent"  # how the names end that stand for a file which was not there
+STAGED = ".cpkit-"  # name prefix of incomplete files
+ABSENT = ".cpkit-absent"  # name suffix of markers for files that did not exist
 
 
 def _in_place(entry: dict[str, object]) -> dict[str, object]:
-    """An entry without a mode changes what a file says, and nothing else: links are followed, owner and mode stay."""
+    """Complete an entry without a mode, which replaces only the content: follow links, and keep the owner and mode."""
     if "content" not in entry or entry["mode"]:
         return entry
     path = Path(str(entry["path"])).resolve()
@@ -246,7 +246,7 @@ def _owner_differs(path: Path, entry: dict[str, object]) -> bool:
     try:
         wanted = _owner(entry)
     except KeyError:
-        return True  # an earlier task creates the user, which check mode only announces
+        return True  # in check mode, the earlier task has not created the user
     return (status.st_uid, status.st_gid) != wanted or status.st_mode & 0o7777 != int(str(entry["mode"]), 8)
 
 

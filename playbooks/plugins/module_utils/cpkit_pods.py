@@ -1,4 +1,4 @@
-"""Stop and start the control plane where it runs as static Pods, by its manifests."""
+"""Stop and start a static Pod control plane by moving its manifests."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from pathlib import Path
 from ansible.module_utils.cpkit_files import make_folder, sync
 
 MANIFESTS = Path("/etc/kubernetes/manifests")
-HELD = Path("/etc/kubernetes/held-by-cpkit")  # the kubelet does not look there
+HELD = Path("/etc/kubernetes/held-by-cpkit")  # the kubelet does not watch this directory
 LOGS = Path("/var/log/pods")
 GRACE, PATIENCE, POLL = 2.0, 120.0, 0.1  # seconds
 
 
 class PodFailed(Exception):
-    """A static Pod does not stop or start."""
+    """A static Pod did not stop or start."""
 
 
 def processes(name: str) -> list[int]:
-    """Find the processes of a program that Pods run in the machine's own network."""
-    found, network = [], Path("/proc/1/ns/net").readlink()
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it may be gone
-            program = (folder / "cmdline").read_text(errors="replace").partition("\0")[0].rpartition("/")[2]
-            if program == name and "kubepods" in group_of(int(folder.name)):
-                found += [int(folder.name)] if (folder / "ns/net").readlink() == network else []
-    return found
+    """Find the processes of a binary that run in Pods on the host network."""
+    pids, network = [], Path("/proc/1/ns/net").readlink()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # the process may have exited
+            program = (process / "cmdline").read_text(errors="replace").partition("\0")[0].rpartition("/")[2]
+            if program == name and "kubepods" in group_of(int(process.name)):
+                pids += [int(process.name)] if (process / "ns/net").readlink() == network else []
+    return pids
 
 
 def group_of(pid: int) -> str:
@@ -36,19 +36,19 @@ def group_of(pid: int) -> str:
 
 
 def own_processes(name: str) -> list[int]:
-    """Find those of the static Pod alone. A user may run the same program for something else."""
+    """Find only the processes of the static Pod. Users may run the same binary in their own Pods."""
     pods = {path.name.rpartition("_")[2] for path in LOGS.glob(f"kube-system_{name}-*")}
-    found = []
+    pids = []
     for pid in processes(name):
         with suppress(OSError):
-            found += [pid] if any(pod in group_of(pid).replace("_", "-") for pod in pods) else []
-    return found
+            pids += [pid] if any(pod in group_of(pid).replace("_", "-") for pod in pods) else []
+    return pids
 
 
-def end(pids: list[int], how: signal.Signals) -> None:
+def end(pids: list[int], number: signal.Signals) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
-            os.kill(pid, how)
+            os.kill(pid, number)
 
 
 def running(name: str) -> bool:
@@ -56,7 +56,7 @@ def running(name: str) -> bool:
 
 
 def hold(names: tuple[str, ...]) -> bool:
-    """Move manifests aside, so that no kubelet starts them, across reboots too; return whether any was there."""
+    """Move manifests aside, so that the kubelet does not start them even after a reboot. Return whether any moved."""
     make_folder(HELD, 0o700)
     return _move(names, MANIFESTS, HELD)
 
@@ -66,26 +66,26 @@ def is_held(name: str) -> bool:
 
 
 def release(names: tuple[str, ...]) -> bool:
-    """Move manifests back; return whether any was held."""
+    """Move manifests back, and return whether any moved."""
     return _move(names, HELD, MANIFESTS)
 
 
 def _move(names: tuple[str, ...], source: Path, target: Path) -> bool:
-    there = [path for path in (source / f"{name}.yaml" for name in names) if path.exists()]
-    for path in there:
+    manifests = [path for path in (source / f"{name}.yaml" for name in names) if path.exists()]
+    for path in manifests:
         path.rename(target / path.name)
-    if there:
+    if manifests:
         sync(source)
         sync(target)
-    return bool(there)
+    return bool(manifests)
 
 
 def stop(names: tuple[str, ...]) -> bool:
-    """Wait until what is held has ended; return whether any of it ran. It is killed after a moment."""
+    """Wait for held Pods to exit, killing them after a grace period. Return whether any was running."""
     ran, begin = any(map(running, names)), time.monotonic()
     while left := [name for name in names if running(name)]:
         if time.monotonic() > begin + PATIENCE:
-            raise PodFailed(f"{left[0]} runs, and its data must not be moved under it")
+            raise PodFailed(f"{left[0]} did not stop, so the etcd data cannot be moved")
         if time.monotonic() > begin + GRACE:
             for name in left:
                 end(own_processes(name), signal.SIGKILL)
@@ -94,7 +94,7 @@ def stop(names: tuple[str, ...]) -> bool:
 
 
 def start(names: tuple[str, ...]) -> bool:
-    """Let the kubelet start them, and wait for it; return whether that changed anything."""
+    """Move manifests back, and wait for the Pods to start. Return whether that changed anything."""
     changed, deadline = release(names), time.monotonic() + PATIENCE
     while missing := [name for name in names if not running(name)]:
         if time.monotonic() > deadline:
@@ -105,5 +105,5 @@ def start(names: tuple[str, ...]) -> bool:
 
 
 def start_soon(names: tuple[str, ...]) -> None:
-    """Let the kubelet start them, and wait for nothing."""
+    """Move manifests back without waiting for the Pods."""
     release(names)

@@ -1,4 +1,4 @@
-"""Start and restart systemd units, and compare what runs with the unit's files."""
+"""Start and restart systemd units, and compare running units with their files."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 COMMAND = re.compile(r"^ExecStart=((?:.*\\\n)*.*)$", re.MULTILINE)
-SETTING = re.compile(r"^ExecStartPre=sysctl .*?(\S+)=(\S+)$", re.MULTILINE)  # of the kernel
+SETTING = re.compile(r"^ExecStartPre=sysctl .*?(\S+)=(\S+)$", re.MULTILINE)  # a sysctl
 SETTINGS = Path("/proc/sys")
 UNITS = Path("/etc/systemd/system")
-PENDING = Path("/run/cpkit")  # gone after a reboot, when every unit runs with its new files
-# A restore starts etcd once without its initial check, which makes no difference once it runs.
+PENDING = Path("/run/cpkit")  # cleared by a reboot, which starts every unit with its new files
+# A restore starts etcd once without its initial corruption check, which does not matter after startup.
 CHECK, UNCHECKED = "InitialCorruptCheck=true", "InitialCorruptCheck=false"
-PATIENCE = 30.0  # seconds after its first failure that a unit may still start in
-LONGEST_MESSAGE = 300  # characters of a line of a journal
-MOVED = re.compile(r"^(?:read|write)_bytes: (\d+)$", re.MULTILINE)  # from and to disks
-BUSY = 1 << 20  # bytes; an etcd that waits for others moves less while systemd waits for it
+PATIENCE = 30.0  # seconds that a unit has to start after its first failure
+LONGEST_MESSAGE = 300  # characters per journal line
+MOVED = re.compile(r"^(?:read|write)_bytes: (\d+)$", re.MULTILINE)  # disk I/O
+BUSY = 1 << 20  # bytes of I/O per systemd job timeout; an etcd that is only waiting for its peers does less
 EXPANDED = re.compile("[\"'$%\\\\]")  # systemd replaces these in a command
 API_METRICS = (
     *("env", "NO_PROXY=*", "/opt/cpkit/kubectl/current/kubectl", "--kubeconfig=/etc/kubernetes/admin.conf"),
     *("--server=https://127.0.0.1:6443", "--request-timeout=10s", "get", "--raw=/metrics"),
 )
 REFUSALS = re.compile(r'^apiserver_authentication_config_controller_automatic_reloads_total.*"failure".*', re.MULTILINE)
-RELOAD_TIME = 20.0  # seconds; an API server waits for a silent issuer for 60, and keeps what it had
+RELOAD_TIME = 20.0  # seconds; with an unreachable issuer, the API server waits 60 s and keeps its old configuration
 
 
 class UnitFailed(Exception):
-    """The message contains the end of the unit's journal."""
+    """A unit did not start or become ready. The message ends with the unit's last journal entries."""
 
 
 def systemctl(*words: str, check: bool = True) -> str:
@@ -48,7 +48,7 @@ def properties(unit: str) -> dict[str, str]:
     names = "ActiveState,UnitFileState,NeedDaemonReload,MainPID"
     lines = systemctl("show", unit, f"--property={names}", check=False).splitlines()
     state = dict(line.partition("=")[::2] for line in lines)
-    if state.get("UnitFileState") == "disabled":  # which systemd may remember from before the unit was enabled
+    if state.get("UnitFileState") == "disabled":  # systemd may have cached this before the unit was enabled
         state["UnitFileState"] = systemctl("is-enabled", unit, check=False).strip()
     return state
 
@@ -58,19 +58,19 @@ def is_up(state: dict[str, str]) -> bool:
 
 
 def is_alive(state: dict[str, str]) -> bool:
-    """Whether a unit runs or is starting, perhaps with earlier files."""
+    """Whether a unit is running or starting, possibly with outdated files."""
     return state.get("ActiveState", "inactive") not in {"inactive", "failed"}
 
 
 def pending(unit: str) -> Path:
-    """The file that exists from before the files of a unit that is alive change until it is restarted."""
+    """Return the marker file that exists from just before a live unit's files change until it is restarted."""
     return PENDING / f"{unit.removesuffix('.service')}.service.pending"
 
 
 def stale(unit: str, text: str = "") -> str:
-    """Why a running unit has to be restarted although its files are right; empty if it has not.
+    """Return why a running unit needs a restart although its files are correct, or an empty string.
 
-    `text` is the unit's file, which is read if it is not given; a package's own unit has none.
+    `text` is the content of the unit file, which is read from disk by default. It is empty for a distribution's unit.
     """
     state = properties(unit)
     if not is_up(state):
@@ -92,14 +92,14 @@ def stale(unit: str, text: str = "") -> str:
         if differ:
             return f"{unit} was started with other flags: {', '.join(sorted({word.split('=')[0] for word in differ}))}"
     for name, value in SETTING.findall(text):
-        found = (SETTINGS / name.replace(".", "/")).read_text().strip()
-        if found != value:
-            return f"{name} is {found}, and {unit} sets it to {value} when it starts"
+        actual = (SETTINGS / name.replace(".", "/")).read_text().strip()
+        if actual != value:
+            return f"{name} is {actual}, and {unit} sets it to {value} when it starts"
     return f"{unit} was not restarted after its files changed" if pending(unit).exists() else ""
 
 
 def missing(unit: str) -> str:
-    """What a unit needs to run now and after a reboot: start, enable, or nothing."""
+    """Return what a unit needs to run now and after a reboot: "start", "enable", or an empty string."""
     state = properties(unit)
     if not is_up(state):
         return "start"
@@ -112,7 +112,7 @@ def is_settled(unit: str) -> bool:
 
 
 def bring_up(unit: str, change: str = "", timeout_scale: int = 1) -> str:
-    """Enable and start a unit, or `change` it by restart or reload if it runs; return what was done."""
+    """Enable and start a unit, or apply `change` (restart or reload) if it is running. Return the action taken."""
     action = missing(unit)
     if change and action != "start":
         action = change
@@ -133,22 +133,22 @@ def bring_up(unit: str, change: str = "", timeout_scale: int = 1) -> str:
 
 
 def _change(units: list[str], verb: str, patience: float = 0.0) -> None:
-    """Start or restart units, and wait for as long as etcd makes progress.
+    """Start or restart units, and keep waiting as long as etcd makes progress.
 
-    Its unit has systemd give up waiting after a while, and let it go on: it may have gigabytes to copy or to read. With
-    patience, other units may fail for so many seconds, as long as systemd starts them again: what they need of the API
-    or of other nodes may still come.
+    etcd may have gigabytes to copy or read, so its systemd job times out while the process continues. Other units may
+    keep failing for `patience` seconds as long as systemd restarts them, because they may depend on the API or other
+    nodes.
     """
     moved, deadline = 0, 0.0
     while True:
         try:
-            systemctl(verb, *units)  # waits for the next start, if that is due already
+            systemctl(verb, *units)  # if a restart is already scheduled, this waits for it
         except UnitFailed:
             before, moved = moved, _moved_by_etcd()
             deadline = deadline or time.monotonic() + patience
-            # One that took too long is still being stopped before its next start.
-            hopeful = time.monotonic() < deadline and all(is_alive(properties(unit)) for unit in units)
-            if not hopeful and moved - before < BUSY:
+            # A unit that timed out is still stopping before its next start.
+            retrying = time.monotonic() < deadline and all(is_alive(properties(unit)) for unit in units)
+            if not retrying and moved - before < BUSY:
                 raise
             verb = "start"
         else:
@@ -156,7 +156,7 @@ def _change(units: list[str], verb: str, patience: float = 0.0) -> None:
 
 
 def _moved_by_etcd() -> int:
-    """The bytes that an etcd which is starting has read from disks and written to them."""
+    """Return the number of bytes that a starting etcd has read from and written to disk."""
     state = properties("etcd.service")
     if state.get("ActiveState") != "activating":
         return 0
@@ -167,10 +167,10 @@ def _moved_by_etcd() -> int:
 
 
 def restart(units: list[str]) -> None:
-    """Restart units, given in the order of their start, or reload those that can.
+    """Restart units, which are listed in start order. Units that support reloading are reloaded instead.
 
-    Invariant: an API server, which uses only the etcd of its own node, is stopped before that etcd. The jobs are
-    systemd's, so what is stopped is started again even if this process dies.
+    Invariant: an API server uses only its local etcd member, so it stops before that member does. systemd owns the
+    jobs, so stopped units start again even if this process dies.
     """
     names = [unit.removesuffix(".service") for unit in units]
     if "etcd" in names and "kube-apiserver" not in names and is_up(properties("kube-apiserver")):
@@ -185,16 +185,16 @@ def restart(units: list[str]) -> None:
 
 
 def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> None:
-    """Wait until the URL answers 200."""
+    """Wait until a URL returns 200."""
     import ssl  # these imports take a sixth of a module's run, and most runs do not need them
     import urllib.error
     import urllib.request
 
     context = ssl.create_default_context(cafile=authority or None)
     handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
-    opener = urllib.request.build_opener(*handlers)  # the machine may have a proxy for everything else
+    opener = urllib.request.build_opener(*handlers)  # bypass the host's proxy
     deadline = time.monotonic() + timeout
-    reason = "no answer yet"
+    reason = "no response yet"
     while (began := time.monotonic()) < deadline:
         try:
             with opener.open(url, timeout=max(2, timeout / 10)):
@@ -205,7 +205,7 @@ def wait_until_ready(unit: str, url: str, authority: str, timeout: float) -> Non
             reason = str(error)
         # On a slow host, abandoned or back-to-back requests would keep the service too busy to finish starting.
         time.sleep(min(max(0.1, 2 * (time.monotonic() - began)), 10))
-    raise UnitFailed(f"{unit} runs, but {url} was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
+    raise UnitFailed(f"{unit} is running, but {url} was not ready within {timeout:.0f} s: {reason}\n{journal(unit)}")
 
 
 def wait_for_command(unit: str, command: list[str], timeout: float) -> None:
@@ -219,7 +219,7 @@ def wait_for_command(unit: str, command: list[str], timeout: float) -> None:
 
 
 def reload_authentication(path: Path, write: Callable[[], None]) -> bool:
-    """Write the authentication configuration of an API server that runs; return whether it has taken it."""
+    """Write a running API server's authentication configuration, and return whether it was reloaded."""
 
     def metrics() -> str:
         return subprocess.run(API_METRICS, capture_output=True, text=True, check=False).stdout
@@ -229,7 +229,7 @@ def reload_authentication(path: Path, write: Callable[[], None]) -> bool:
     digest, deadline = hashlib.sha256(path.read_bytes()).hexdigest(), time.monotonic() + RELOAD_TIME
     while digest not in (now := metrics()):
         if before and now and REFUSALS.findall(now) != REFUSALS.findall(before):
-            raise UnitFailed(f"kube-apiserver refuses {path}:\n{_last_refusal()}")
+            raise UnitFailed(f"kube-apiserver rejected {path}:\n{_last_refusal()}")
         if time.monotonic() > deadline:
             return False
         time.sleep(1)
@@ -244,7 +244,7 @@ def _last_refusal() -> str:
 
 
 def journal(unit: str) -> str:
-    """The last messages of a unit, without repetitions and structured details."""
+    """Return a unit's last journal messages, without duplicates or structured fields."""
     command = ["journalctl", "--no-pager", "--output=cat", "--lines=40", f"--unit={unit}"]
     lines = subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
     messages = [message[:LONGEST_MESSAGE] for message in map(_message, lines) if message]
@@ -252,7 +252,7 @@ def journal(unit: str) -> str:
 
 
 def _message(line: str) -> str:
-    """A warning or an error of etcd in plain text; other lines as they are."""
+    """Convert an etcd warning or error from JSON to plain text. Other formats are returned unchanged."""
     try:
         entry = json.loads(line)
         level, message = entry["level"], entry["msg"]

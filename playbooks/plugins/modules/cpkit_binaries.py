@@ -4,34 +4,34 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_binaries
-short_description: Install verified binaries under /opt/cpkit, and select versions of them
+short_description: Install verified binaries under /opt/cpkit, and select their versions
 description:
-  - A binary is taken from a cache on the node, or from the staging directory C(.incoming) under C(root).
-  - Its checksum is verified on the node.
-  - A version is selected by one rename of a symbolic link; other versions stay where they are.
-  - The action plugin of the same name reads the controller's cache and sends what the node lacks. It takes the versions
-    C(kubernetes) and C(etcd), whether the node gets C(runtime) and C(metrics), the names of more C(images), and the
-    names of binaries in C(only), all if not given.
+  - Binaries come from a cache on the node, or from the staging directory C(.incoming) under O(root).
+  - Their checksums are verified on the node.
+  - A version is selected by atomically replacing a symbolic link. Other versions stay installed.
+  - The action plugin sends the missing binaries from the controller's cache. Its arguments are the C(kubernetes) and
+    C(etcd) versions, whether the node needs the C(runtime) and C(metrics), the C(network) products, additional
+    C(images), and C(only), which limits the binaries by name.
 options:
   binaries:
-    description: Entries with C(component), C(version), C(name), C(sha256), C(size) and C(cached), its path in a cache.
+    description: Entries with C(component), C(version), C(name), C(sha256), C(size), and C(cached) (the cache path).
     type: list
     elements: dict
     required: true
   arch:
-    description: The architecture that the binaries are for, as Go names it. A node of another one is refused.
+    description: The binaries' architecture, as a GOARCH value. A node with a different architecture is refused.
     type: str
     default: ""
   node_cache:
-    description: A folder on the node that may hold the controller's cache.
+    description: A directory on the node that may contain a copy of the controller's cache.
     type: str
     default: /var/cache/cpkit/artifacts
   select:
-    description: The components whose version is selected at once, all if not given. C(cpkit_files) selects the others.
+    description: The components whose versions to select now, by default all. C(cpkit_files) selects the others.
     type: list
     elements: str
   root:
-    description: Where binaries live.
+    description: The installation directory.
     type: str
     default: /opt/cpkit
 author: cpkit
@@ -39,7 +39,7 @@ author: cpkit
 
 RETURN = r"""
 missing:
-  description: For the checksum of each binary that the node lacks, the path to write it to before the next call.
+  description: The path to write each missing binary to before the next call, by checksum.
   type: dict
   returned: always
 """
@@ -55,7 +55,7 @@ from ansible.module_utils.cpkit_files import Checksums, make_folder, rename_sync
 
 
 class Binaries:
-    """The binaries of a node, with a record of those that were verified and have not changed since."""
+    """The binaries on a node."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -76,7 +76,7 @@ class Binaries:
         return True
 
     def closed(self, entry: dict[str, object]) -> set[Path]:
-        """The folders above a binary that do not let its user in, as an earlier version made them by root's umask."""
+        """Return a binary's parent directories that other users cannot enter. Earlier releases applied root's umask."""
         version = self.path(entry).parent
         folders = {self.root, version.parent, version}
         return {folder for folder in folders if folder.is_dir() and folder.stat().st_mode & 0o755 != 0o755}
@@ -85,7 +85,7 @@ class Binaries:
         return self.staging / str(entry["sha256"])
 
     def stage(self, lacking: list[dict[str, object]], cache: Path) -> dict[str, str]:
-        """Stage what the node's own cache has, and return where the rest must be written."""
+        """Stage binaries from the node's own cache, and return where the controller must write the others."""
         pending = {self.staged(entry): entry for entry in lacking if not has_size(self.staged(entry), entry)}
         if not pending:
             return {}
@@ -108,10 +108,10 @@ class Binaries:
         return missing
 
     def install(self, lacking: list[dict[str, object]]) -> None:
-        """Verify the staged binaries and link them into place; the same content twice is one file with two names."""
+        """Verify the staged binaries and link them into place. Binaries with the same content share one file."""
         for path, entry in {self.staged(entry): entry for entry in lacking}.items():
             if digest(path) != entry["sha256"]:
-                shutil.rmtree(self.staging)  # a power cut may have damaged the others too
+                shutil.rmtree(self.staging)  # a power failure may have damaged the others too
                 raise ValueError(f"the copy of {entry['name']} is corrupt: its sha256 is not {entry['sha256']}")
             path.chmod(0o755)
         for entry in lacking:
@@ -153,7 +153,7 @@ def main() -> None:
     wanted = module.params
     arch = ARCHITECTURES.get(platform.machine(), platform.machine())
     if wanted["arch"] not in {"", arch}:
-        module.fail_json(msg=f"cpkit has binaries for {wanted['arch']}, and this machine is {arch}")
+        module.fail_json(msg=f"cpkit has binaries for {wanted['arch']}, but this host is {arch}")
     node = Binaries(Path(wanted["root"]))
     versions = {entry["component"]: str(entry["version"]) for entry in wanted["binaries"]}
     chosen = versions if wanted["select"] is None else wanted["select"]

@@ -229,10 +229,10 @@ def _refuse(module: AnsibleModule, service: Service, result: dict[str, Any]) -> 
     if module.check_mode:
         module.warn(f"{service.unit} is running: bootstrap would refuse these changes")
         return
-    reason = service.why or f"these would change: {', '.join(service.plan.paths)}"
+    reason = service.why or f"these files would change: {', '.join(service.plan.paths)}"
     module.fail_json(
-        msg=f"{service.unit} is running and {reason}. Nothing was changed: bootstrap never restarts a running control "
-        "plane. See the difference with cpkit plan, then run cpkit reconfigure; for another version: cpkit upgrade.",
+        msg=f"{service.unit} is running and {reason}. Nothing was changed, because bootstrap never restarts a running "
+        "service. Review the changes with cpkit plan, then run cpkit reconfigure, or cpkit upgrade for a new version.",
         **result,
     )
 

@@ -87,7 +87,7 @@ RESTORE = Path("/var/lib/cpkit/restore.json")
 
 
 def read(path: Path) -> dict[str, object] | None:
-    """Return None without a file, and an empty dictionary when it is unreadable."""
+    """Read a JSON object. Return None if the file is missing, and an empty dictionary if it is invalid."""
     try:
         held = json.loads(path.read_text())
     except FileNotFoundError:
@@ -98,23 +98,23 @@ def read(path: Path) -> dict[str, object] | None:
 
 
 def take(owner: str) -> str:
-    """Take the lock; return the reason if that is impossible."""
+    """Acquire the lock, or return why that is impossible."""
     make_folder(LOCK.parent)
     for _ in range(2):
         if create({"owner": owner, "since": int(time.time())}):
             return ""
         held = read(LOCK)
         if held is None:
-            continue  # released in between
+            continue  # released in the meantime
         if "owner" not in held:
             return f"the cluster is locked, and {LOCK} is unreadable"
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(int(str(held.get("since", 0)))))
         return "" if held["owner"] == owner else f"the cluster is locked by {held['owner']} since {since}"
-    return "another run is taking the lock"
+    return "another run is acquiring the lock"
 
 
 def create(held: dict[str, object]) -> bool:
-    """Create the lock unless it exists; nobody ever sees a part of it."""
+    """Create the lock file atomically, unless it exists."""
     descriptor, name = tempfile.mkstemp(dir=LOCK.parent, prefix=f".{LOCK.name}.")
     try:
         with os.fdopen(descriptor, "w") as stream:
@@ -129,15 +129,15 @@ def create(held: dict[str, object]) -> bool:
 
 
 def refusal(wanted: dict[str, str], *, check_mode: bool) -> str:
-    """Take the lock, unless in check mode; return the reason if that is impossible."""
+    """Acquire the lock, except in check mode, or return why this run must not change the node."""
     restore = read(RESTORE)
     if not wanted["during_restore"] and restore is not None and restore.get("stage") != "done":
         return (
             f"a restore of {restore.get('backup', 'a backup')} is in progress on this node. "
-            "Finish it with the same command, or go back: cpkit restore etcd --abort"
+            "Run the same restore command again to finish it, or roll it back: cpkit restore etcd --abort"
         )
     reason = "" if check_mode else take(wanted["owner"])
-    return reason and f"{reason}. If that run is dead, release the lock: cpkit unlock"
+    return reason and f"{reason}. If that run has ended, release the lock: cpkit unlock"
 
 
 def main() -> None:
@@ -158,8 +158,8 @@ def main() -> None:
     other = (read(CLUSTER) or {}).get("name", wanted["cluster"])
     if other != wanted["cluster"]:
         reason = (
-            f"it belongs to the cluster {other}, and the inventory describes {wanted['cluster']}. Correct its address "
-            "or cluster_name, or use another machine."
+            f"the host belongs to the cluster {other}, but the inventory describes {wanted['cluster']}. Correct its "
+            "address or cluster_name, or use another host."
         )
         module.fail_json(msg=reason, other_cluster=other)
     if wanted["state"] == "released":
@@ -171,7 +171,7 @@ def main() -> None:
         try:
             reason = refusal(wanted, check_mode=module.check_mode)
         except OSError as error:
-            reason = f"the lock was not written: {error}"
+            reason = f"cannot write the lock file: {error}"
         if reason:
             module.fail_json(msg=reason)
     facts = gather(wanted["paths"], wanted["etcd_data_dir"], wanted["inspect_paths"], wanted["inspect_units"])

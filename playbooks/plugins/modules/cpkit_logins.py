@@ -1,29 +1,29 @@
-"""Ansible module: keep the logins of registries on a node, once the registries have accepted them."""
+"""Ansible module: test registry credentials, and install them on a node."""
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_logins
-short_description: Write the logins of registries as the answer of a kubelet's credential provider
+short_description: Write registry credentials as a kubelet credential provider response
 description:
-  - A login that is new to the node is tried first, also in check mode. One that is refused fails the task, as does a
-    certificate that is not trusted. A registry that does not answer is a warning.
+  - New credentials are tested first, even in check mode. The task fails if a registry rejects them or has an untrusted
+    certificate. An unreachable registry causes only a warning.
   - The task must set C(no_log).
 options:
   path:
-    description: The file; it is removed if there is no login.
+    description: The file to write. It is removed if there are no credentials.
     type: str
     required: true
   logins:
-    description: Host to C(username) and C(password).
+    description: The C(username) and C(password) for each host.
     type: dict
     required: true
   mirrors:
-    description: Registry to the URL of its mirror, whose login is the one for that registry's images.
+    description: The mirror URL for each registry. The mirror's credentials are used for that registry's images.
     type: dict
     default: {}
   cas:
-    description: Host to the certificates of its CAs.
+    description: The CA certificates for each host.
     type: dict
     default: {}
 author: cpkit
@@ -54,30 +54,30 @@ TIMEOUT = 10.0  # seconds
 REFUSED = (401, 403)
 
 
-def ask(url: str, context: ssl.SSLContext, login: dict[str, str] | None = None) -> tuple[int, str]:
-    """Return the status of an answer, and how it wants to be logged in to."""
-    request = urllib.request.Request(url)  # noqa: S310 - by HTTP or HTTPS
+def probe(url: str, context: ssl.SSLContext, login: dict[str, str] | None = None) -> tuple[int, str]:
+    """Send a GET request, and return the status and the WWW-Authenticate header."""
+    request = urllib.request.Request(url)  # noqa: S310 - always HTTP or HTTPS
     if login:
         secret = b64encode(f"{login['username']}:{login['password']}".encode()).decode()
         request.add_unredirected_header("Authorization", f"Basic {secret}")
     try:
-        with urllib.request.urlopen(request, timeout=TIMEOUT, context=context) as answer:  # noqa: S310
-            return answer.status, ""
+        with urllib.request.urlopen(request, timeout=TIMEOUT, context=context) as response:  # noqa: S310
+            return response.status, ""
     except urllib.error.HTTPError as error:
         return error.code, error.headers.get("WWW-Authenticate", "")
 
 
 def is_refused(server: str, ca: str, login: dict[str, str]) -> bool:
-    """Log in as containerd does: at the registry, or where that sends its clients for a token."""
+    """Log in the way containerd does: at the registry, or at the token service that it refers clients to."""
     context = ssl.create_default_context()
     if ca:
         context.load_verify_locations(cadata=ca)
     url = f"{server}/v2/"
-    status, how = ask(url, context)
-    challenge = dict(re.findall(r'(\w+)="([^"]*)"', how))
-    if how.lower().startswith("bearer") and challenge.get("realm", "").startswith(("https://", f"{server}/")):
+    status, header = probe(url, context)
+    challenge = dict(re.findall(r'(\w+)="([^"]*)"', header))
+    if header.lower().startswith("bearer") and challenge.get("realm", "").startswith(("https://", f"{server}/")):
         url = f"{challenge['realm']}?{urlencode({'service': challenge.get('service', '')})}"
-    return status in REFUSED and ask(url, context, login)[0] in REFUSED
+    return status in REFUSED and probe(url, context, login)[0] in REFUSED
 
 
 def try_login(module: AnsibleModule, host: str) -> None:
@@ -88,17 +88,17 @@ def try_login(module: AnsibleModule, host: str) -> None:
     try:
         if is_refused(server, wanted["cas"].get(host, ""), login):
             module.fail_json(
-                msg=f"{host} refuses the login of {login['username']}. Correct containerd_registry_logins."
+                msg=f"{host} rejected the credentials of {login['username']}. Correct containerd_registry_logins."
             )
     except (OSError, HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):
             why = f"the certificate of {host} is not trusted: {reason.verify_message}"
-            module.fail_json(msg=f"{why}. Name its CA in containerd_registry_cas.")
-        module.warn(f"the login for {host} was not tried, as it does not answer: {reason}")
+            module.fail_json(msg=f"{why}. Add its CA to containerd_registry_cas.")
+        module.warn(f"the credentials for {host} were not tested, because the registry is unreachable: {reason}")
 
 
-def held(path: Path) -> dict[str, Any]:
+def installed_logins(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_text())["auth"])
     except (OSError, ValueError, KeyError, TypeError):
@@ -116,18 +116,18 @@ def main() -> None:
         supports_check_mode=True,
     )
     path, logins = module.params["path"], module.params["logins"]
-    before = held(Path(path))
+    before = installed_logins(Path(path))
     for host in (host for host, login in logins.items() if before.get(host) != login):
         try_login(module, host)
-    # The kubelet goes by an image's name, and containerd shows what it gets to the mirror.
+    # The kubelet looks up credentials by the image's registry, and containerd sends them to the mirror.
     hosts = {registry: urlsplit(url).netloc for registry, url in module.params["mirrors"].items()}
-    answer = {
+    response = {
         "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
         "kind": "CredentialProviderResponse",
         "cacheKeyType": "Global",
         "auth": logins | {registry: logins[host] for registry, host in hosts.items() if host in logins},
     }
-    entry = {"content": json.dumps(answer, sort_keys=True), "mode": "0600"} if logins else {"absent": True}
+    entry = {"content": json.dumps(response, sort_keys=True), "mode": "0600"} if logins else {"absent": True}
     plan = Plan([{"path": path, **entry}], [])
     if not module.check_mode:
         plan.apply()

@@ -1,30 +1,30 @@
-"""Ansible module: take a restore of etcd one stage further on a node, or back.
+"""Ansible module: advance an etcd restore on a node by one stage, or roll it back by one stage.
 
-The invariant: no member starts on new data while another could start on old. From `held` on, a drop-in keeps every
-service from starting, across reboots too, and it is removed only after every node has `switched`. The way back is the
-same in reverse: from `aborting` on no node goes forward, and none may abort once any node is `committed`,
-unless the new data was `rejected` before an API server could use it.
+Invariant: no member starts with new data while another could start with old data. From the `held` stage on, a drop-in
+keeps every service from starting, even after a reboot, and it is removed only after every node has `switched`. A
+rollback works the same way in reverse: once a node is `aborting`, it never advances. Once any node is `committed`, no
+node may abort, unless the new data was `rejected` before an API server could use it.
 """
 
 from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_restore
-short_description: Take a restore of etcd one stage further on a node, or back
+short_description: Advance an etcd restore on a node by one stage, or roll it back by one stage
 description:
-  - Each stage may be interrupted anywhere and repeated; one that was reached is not repeated.
-  - A file on the node records the stage, and belongs to one restore.
-  - From C(quiet) on, the services are kept from starting, across reboots too, until their stage.
-  - The play must have every node reach a stage before any node begins the next one.
+  - Each stage can be interrupted and run again. A completed stage is not repeated.
+  - A file on the node records the restore and its stage.
+  - From C(quiet) on, each service is kept from starting until its own stage, even after a reboot.
+  - The play must complete a stage on all nodes before it begins the next one.
 options:
   stage:
     description:
-      - C(begun), C(prepared) touch nothing that runs. C(prepared) makes the new data beside the old.
+      - C(begun) and C(prepared) do not affect running services. C(prepared) creates the new data next to the old data.
       - C(quiet) stops the controllers and the API server.
-      - C(switched) stops etcd, moves the old data aside and the new data into place.
-      - C(started), C(serving), C(done) start the services. From C(started) on there is no way back.
-      - C(rejected) reopens the way back, provided that the API server has been kept from starting.
-      - C(aborting), C(reverted), C(resumed), C(aborted) go back to the old data.
+      - C(switched) stops etcd, moves the old data aside, and moves the new data into place.
+      - C(started), C(serving), and C(done) start the services. From C(started) on, the restore cannot be rolled back.
+      - C(rejected) allows a rollback again, if the API server has not been allowed to start.
+      - C(aborting), C(reverted), C(resumed), and C(aborted) roll back to the old data.
     type: str
     required: true
     choices: [begun, prepared, quiet, switched, started, rejected, serving, done, aborting, reverted, resumed, aborted]
@@ -33,37 +33,37 @@ options:
     type: str
     required: true
   backup:
-    description: The backup's name. This and what follows is recorded when the restore is C(begun).
+    description: The backup's name. The C(begun) stage records this option and the following ones.
     type: str
     default: ""
   sha256:
-    description: The digest of the snapshot, which names its file.
+    description: The snapshot's checksum, which is also its file name.
     type: str
     default: ""
   revision:
-    description: The revision that the restored data has, the same on every member.
+    description: The revision of the restored data, which is the same on every member.
     type: int
     default: 0
   member:
     description:
-      - What etcdutl needs of this member, C(name), C(initial_cluster), C(token), C(peer_url) and C(bump_revision).
+      - The member's C(name), C(initial_cluster), C(token), C(peer_url), and C(bump_revision), for etcdutl.
     type: dict
     default: {}
   data_dir:
-    description: etcd's data directory.
+    description: The etcd data directory.
     type: str
     default: /var/lib/etcd
   layout:
-    description: Whether services of C(cpkit) are the control plane, or static Pods of C(kubeadm).
+    description: Whether the control plane runs as systemd services (C(cpkit)) or as static Pods (C(kubeadm)).
     type: str
     choices: [cpkit, kubeadm]
     default: cpkit
   etcdutl:
-    description: The program that makes data of a snapshot.
+    description: The path of the etcdutl binary.
     type: str
     default: /opt/cpkit/etcd/current/etcdutl
   ready_url:
-    description: A URL on the node that answers 200 once its API server is ready.
+    description: A URL on the node that returns 200 once its API server is ready.
     type: str
     default: https://127.0.0.1:6443/readyz
   timeout_scale:
@@ -79,7 +79,7 @@ reached:
   type: str
   returned: always
 aside:
-  description: Where the old data is, once it was moved.
+  description: The location of the old data, after it has been moved aside.
   type: str
   returned: always
 """
@@ -125,29 +125,29 @@ READY_TIMEOUT = 120.0  # seconds
 API = ("kube-apiserver",)
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
 EVERY = ("etcd", *API, *CONTROLLERS)
-# In order. Two are no tasks of the play: `held` is noted before the first service stops, and `committed` before etcd
-# may start on the new data. `aborting` is the first stage of the way back.
+# In order. Two stages have no task of their own: `held` is recorded before the first service stops, and `committed`
+# before etcd may start with the new data. `aborting` is the first stage of a rollback.
 STAGES = ("begun", "prepared", "held", "quiet", "switched", "committed", "started", "serving", "done")
 ABORTING = "aborting"
 BACK = (ABORTING, "reverted", "resumed", "aborted")
 
 
 class RestoreFailed(Exception):
-    """Why a node cannot continue."""
+    """The restore cannot continue on this node."""
 
 
 @contextmanager
 def exclusive(path: Path) -> Iterator[None]:
-    """Wait for a call of an interrupted run that is still running on this node."""
+    """Hold a file lock, because a module from an interrupted run may still be running on this node."""
     make_folder(path.parent, 0o700)
-    path.parent.chmod(0o700)  # whoever can open the lock can hold it; earlier versions let anybody in
+    path.parent.chmod(0o700)  # any user who can open the lock can hold it, and earlier releases allowed that
     with path.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 class Marker:
-    """The file that records the stage of a restore on this node; each change is synced to the disk."""
+    """The file that records the stage of a restore on this node. Each change is synced to disk."""
 
     def __init__(self) -> None:
         try:
@@ -169,10 +169,10 @@ class Marker:
 
     def require(self, stage: str) -> None:
         if not self.reached(stage):
-            raise RestoreFailed(f"the restore is {self.stage or 'not begun'} here, and not {stage}")
+            raise RestoreFailed(f"the restore is at stage {self.stage or 'none'} on this node, and must be at {stage}")
 
     def advance(self, stage: str, **values: object) -> bool:
-        """Record a stage, unless it was reached before; return whether it was not."""
+        """Record a stage unless it was already reached, and return whether it is new."""
         if self.reached(stage):
             return False
         self.write(stage=stage, **values)
@@ -184,7 +184,7 @@ class Marker:
 
 
 class Data:
-    """etcd's data directory, with the new and the old data beside it, or inside it if it is a mount point."""
+    """The etcd data directory. New and old data are kept next to it, or inside it if it is a mount point."""
 
     def __init__(self, path: str, restore: str, owner: str) -> None:
         self.path = Path(path).resolve()
@@ -196,23 +196,23 @@ class Data:
         self.current = self.path / "member"
 
     def prepare(self, command: list[str]) -> None:
-        """Create the new data; it gets its name only when it is complete, owned by etcd and synced."""
+        """Create the new data directory. It gets its final name only when it is complete, owned by etcd, and synced."""
         shutil.rmtree(self.part, ignore_errors=True)
         done = subprocess.run([*command, f"--data-dir={self.part}"], capture_output=True, text=True, check=False)
         if done.returncode:
             shutil.rmtree(self.part, ignore_errors=True)
             raise RestoreFailed(f"etcdutl could not restore the snapshot: {_last(done.stderr or done.stdout)}")
-        for folder, _, names in os.walk(self.part):
-            self._own(Path(folder), 0o700)
+        for directory, _, names in os.walk(self.part):
+            self._own(Path(directory), 0o700)
             for name in names:
-                self._own(Path(folder) / name, 0o600)
-                sync(Path(folder) / name)
-            sync(Path(folder))
+                self._own(Path(directory) / name, 0o600)
+                sync(Path(directory) / name)
+            sync(Path(directory))
         self.part.rename(self.new)
         sync(self.new.parent)
 
     def switch(self) -> None:
-        """Move the old data aside and the new data into place; repeatable after an interruption anywhere."""
+        """Move the old data aside and the new data into place. Safe to repeat after an interruption."""
         if (self.new / "member").exists():
             self._make(self.path)
             self._make(self.old)
@@ -220,13 +220,13 @@ class Data:
                 _rename(self.current, self.old / "member")
             _rename(self.new / "member", self.current)
         if not (self.current.exists() and self.old.exists()):
-            raise RestoreFailed(f"the new data is not in {self.new}")
+            raise RestoreFailed(f"the restored data is missing from {self.new}")
         if self.new.exists():
             self.new.rmdir()
             sync(self.new.parent)
 
     def switch_back(self) -> None:
-        """Move the old data back and remove the new; repeatable after an interruption anywhere."""
+        """Move the old data back and delete the new data. Safe to repeat after an interruption."""
         if self.old.exists():
             if not (self.new / "member").exists() and self.current.exists():
                 self._make(self.new)
@@ -260,12 +260,12 @@ def _last(text: str) -> str:
 
 
 def drop_in(unit: str) -> Path:
-    """The drop-in that keeps a unit from starting: it asserts that it does not exist itself."""
+    """Return the path of the drop-in that keeps a unit from starting by asserting its own absence."""
     return UNITS / f"{unit}.service.d" / "cpkit-restore.conf"
 
 
 def hold(units: tuple[str, ...]) -> bool:
-    """Keep units from starting; return whether any could before."""
+    """Keep units from starting, and return whether any was not held yet."""
     free = [path for path in map(drop_in, units) if not path.exists()]
     for path in free:
         write_file(
@@ -274,7 +274,7 @@ def hold(units: tuple[str, ...]) -> bool:
             f"[Unit]\nAssertPathExists=!{path}\n",
         )
         sync(UNITS)
-    systemctl("daemon-reload")  # also when a killed run has written them and no more
+    systemctl("daemon-reload")  # also if a killed run wrote the drop-ins but did not reload
     return bool(free)
 
 
@@ -283,7 +283,7 @@ def is_held(unit: str) -> bool:
 
 
 def release(units: tuple[str, ...]) -> bool:
-    """Let units start again; return whether any could not before."""
+    """Allow units to start again, and return whether any was held."""
     held = [path for path in map(drop_in, units) if path.exists()]
     for path in held:
         path.unlink()
@@ -304,10 +304,11 @@ def running(unit: str) -> bool:
 
 
 def stop(units: tuple[str, ...]) -> bool:
-    """Stop units, and wait for them; return whether any ran.
+    """Stop units and wait for them. Return whether any was running.
 
-    They are killed after a moment. An API server would go on to serve for seconds, and whatever it accepted would be
-    undone; the last etcd would wait seconds for a quorum to hand leadership to. Neither loses what is on the disk.
+    They are killed after a short grace period, which loses nothing that is on disk. Otherwise an API server would
+    accept writes for several more seconds that the restore then discards, and the last etcd member would wait several
+    seconds to transfer leadership.
     """
     alive = [f"{unit}.service" for unit in units if running(unit)]
     if not alive:
@@ -322,12 +323,12 @@ def stop(units: tuple[str, ...]) -> bool:
         systemctl("stop", *left)
     for unit in units:
         if running(unit):
-            raise RestoreFailed(f"{unit} runs, and its data must not be moved under it")
+            raise RestoreFailed(f"{unit} did not stop, so the etcd data cannot be moved")
     return True
 
 
 def start(units: tuple[str, ...]) -> bool:
-    """Let units start again, start them, and wait for them; return whether that changed anything."""
+    """Release and start units, and wait for them. Return whether that changed anything."""
     changed = release(units)
     for unit in units:
         changed = bool(bring_up(f"{unit}.service")) or changed
@@ -335,7 +336,7 @@ def start(units: tuple[str, ...]) -> bool:
 
 
 def start_soon(units: tuple[str, ...]) -> None:
-    """Start units, and wait for nothing."""
+    """Release and start units without waiting for them."""
     release(units)
     systemctl("start", "--no-block", *units)
 
@@ -346,7 +347,7 @@ SERVICES = SimpleNamespace(
 
 
 class Restore:
-    """One restore on this node, with a method for each way to a stage."""
+    """One restore on this node, with a method for each stage."""
 
     def __init__(self, wanted: dict[str, Any]) -> None:
         self.wanted = wanted
@@ -354,17 +355,17 @@ class Restore:
 
     @cached_property
     def data(self) -> Data:
-        owner = "root" if self._of_pods else OWNER
+        owner = "root" if self._static_pods else OWNER
         return Data(self.marker.values["data_dir"], self.marker.values["restore"], owner)
 
     @property
-    def _of_pods(self) -> bool:
+    def _static_pods(self) -> bool:
         return self.marker.values.get("layout") == "kubeadm"
 
     @property
     def runs(self) -> Any:
-        """How the control plane is stopped and started here."""
-        return cpkit_pods if self._of_pods else SERVICES
+        """The functions that stop and start the control plane on this node."""
+        return cpkit_pods if self._static_pods else SERVICES
 
     def would_change(self, stage: str) -> bool:
         if stage == "rejected":
@@ -392,27 +393,27 @@ class Restore:
     def _refuse_other(self, stage: str) -> None:
         held = self.marker.values
         if not held:
-            raise RestoreFailed("no restore is in progress here")
+            raise RestoreFailed("no restore is in progress on this node")
         if held.get("restore") != self.wanted["restore"]:
             raise RestoreFailed(
-                f"a restore of {held.get('backup')} is in progress here; finish it, or roll it back with --abort"
+                f"a restore of {held.get('backup')} is in progress on this node; finish it, or use --abort"
             )
         if self.marker.stage == ABORTING and stage in STAGES:
-            raise RestoreFailed("this restore is being rolled back; finish that: cpkit restore etcd --abort")
+            raise RestoreFailed("this restore is being rolled back. To finish, run: cpkit restore etcd --abort")
         if self.marker.stage != ABORTING and stage in BACK[1:]:
-            raise RestoreFailed(f"the restore is {self.marker.stage} here, and not being rolled back")
+            raise RestoreFailed(f"the restore is at stage {self.marker.stage} on this node, not being rolled back")
 
-    # To the new data
+    # Stages of a restore
 
     def begin(self) -> bool:
-        """Record that a restore begins; a finished one is forgotten, unless it is this one and others are behind."""
+        """Record the start of a restore. A finished restore is replaced, unless other nodes are still working on it."""
         held, wanted = self.marker.values, self.wanted
         if not self._over:
             self._refuse_other("begun")
             same = held["member"].get("initial_cluster") == wanted["member"].get("initial_cluster")
             if not same and not self.marker.reached("committed"):
                 raise RestoreFailed(
-                    "the inventory has another control plane than when this began: cpkit restore etcd --abort"
+                    "the control-plane nodes have changed since the restore began. Run: cpkit restore etcd --abort"
                 )
             return self._retarget()
         if held.get("restore") == wanted["restore"]:
@@ -424,7 +425,7 @@ class Restore:
     def _retarget(self) -> bool:
         """Start over on this node if the restore has been working on a directory that etcd does not use."""
         wanted = self.wanted["data_dir"]
-        wrong = self._of_pods and self.data.path != Path(wanted).resolve()
+        wrong = self._static_pods and self.data.path != Path(wanted).resolve()
         if not wrong or self.marker.reached("serving"):
             return False
         self.data.switch_back()
@@ -432,7 +433,7 @@ class Restore:
         return True
 
     def prepare(self) -> bool:
-        """Create the new data beside the old, from the snapshot."""
+        """Create the new data directory from the snapshot, next to the old one."""
         if self.marker.reached("prepared"):
             return False
         if not self.data.new.exists():
@@ -446,20 +447,12 @@ class Restore:
             }
             flags = [f"--{name}={value}" for name, value in options.items()]
             snapshot = SNAPSHOTS / f"{self.marker.values['sha256']}.db"
-            self.data.prepare(
-                [
-                    self.marker.values.get("etcdutl", ETCDUTL),
-                    "snapshot",
-                    "restore",
-                    str(snapshot),
-                    *flags,
-                    "--mark-compacted",
-                ]
-            )
+            etcdutl = self.marker.values.get("etcdutl", ETCDUTL)
+            self.data.prepare([etcdutl, "snapshot", "restore", str(snapshot), *flags, "--mark-compacted"])
         return self.marker.advance("prepared")
 
     def stop_clients(self) -> bool:
-        """Keep all services from starting, whatever happens to the node, and stop what reads and writes etcd."""
+        """Keep all services from starting, even after a reboot, and stop etcd's clients."""
         if self.marker.reached("committed"):
             return False
         self.marker.require("prepared")
@@ -469,7 +462,7 @@ class Restore:
         return self.marker.advance("quiet") or changed
 
     def switch(self) -> bool:
-        """Stop etcd, and move the old data aside and the new in place."""
+        """Stop etcd, move the old data aside, and move the new data into place."""
         if self.marker.reached("committed"):
             return False
         self.marker.require("quiet")
@@ -480,15 +473,15 @@ class Restore:
         return self.marker.advance("switched", aside=str(self.data.old) if (self.data.old / "member").exists() else "")
 
     def start_etcd(self) -> bool:
-        """Start etcd on the new data, which is right only when every node has switched; there is no way back.
+        """Start etcd with the new data. Every node must have switched first, and there is no rollback afterward.
 
-        This once it starts without its check of corruption: before it serves, etcd asks all other members for their
-        hashes; started at once, none of them serves yet, so each would wait 7 seconds for each other and learn nothing.
-        The hashes are compared when all of them run.
+        This start skips the initial corruption check, in which etcd asks all other members for their hashes before it
+        serves. When all members start together, none of them responds, so each would wait 7 seconds per member for
+        nothing. cpkit compares the hashes once all members are running.
         """
         self.marker.require("switched")
         self.marker.advance("committed")
-        if not (self._of_pods or running("etcd")):
+        if not (self._static_pods or running("etcd")):
             self._skip_corruption_check()
         try:
             return self._start("started", ("etcd",))
@@ -504,7 +497,7 @@ class Restore:
             systemctl("daemon-reload")
 
     def reject(self) -> bool:
-        """Record that the new data failed its check. No client has written to it, so going back loses nothing."""
+        """Record that the new data failed its check. No client has written to it, so a rollback loses nothing."""
         self.marker.require("started")
         if self.marker.reached("serving") or not self.runs.is_held(API[0]):
             raise RestoreFailed("the API server may already have used the new data")
@@ -523,7 +516,7 @@ class Restore:
         return changed
 
     def start_controllers(self) -> bool:
-        """Start the controllers, and leave nothing behind but the old data."""
+        """Start the controllers and delete the snapshot. The old data is kept."""
         self.marker.require("serving")
         changed = self._start("done", CONTROLLERS)
         shutil.rmtree(SNAPSHOTS, ignore_errors=True)
@@ -533,10 +526,10 @@ class Restore:
         changed = self.runs.start(units)
         return self.marker.advance(stage) or changed
 
-    # Back to the old data; nothing is changed where no restore is in progress
+    # Stages of a rollback, which change nothing on a node without a restore in progress
 
     def begin_abort(self) -> bool:
-        """Record that the restore is aborted."""
+        """Record that the restore is being rolled back."""
         if self.marker.stage == ABORTING:
             return False
         self._refuse_no_way_back()
@@ -544,22 +537,22 @@ class Restore:
         return True
 
     def put_old_data_back(self) -> bool:
-        """Put the old data back in place."""
+        """Move the old data back into place."""
         if self.marker.values.get("held"):
-            # Cut off between the note and the drop-ins, it may run still, and then on the old data.
+            # If the run was interrupted before it wrote the drop-ins, the services may still be running.
             self.runs.hold(EVERY)
             self.runs.stop(EVERY)
         self.data.switch_back()
         return True
 
     def start_old_etcd(self) -> bool:
-        """Start etcd with the old data; it may have had no quorum before either, so nothing waits for it."""
+        """Start etcd with the old data, without waiting, because it may have had no quorum before the restore either."""
         if self._served:
             self.runs.start_soon(("etcd",))
         return self._served
 
     def forget(self) -> bool:
-        """Start the rest, and forget the restore."""
+        """Start the other services, and delete the record of the restore."""
         self.runs.release(EVERY)
         if self._served:
             self.runs.start_soon((*API, *CONTROLLERS))
@@ -569,18 +562,18 @@ class Restore:
 
     @property
     def _served(self) -> bool:
-        """Whether the services were stopped here, and have old data; without it an empty cluster would start."""
+        """Whether the restore stopped the services and the node has old data, without which etcd would start empty."""
         return bool(self.marker.values.get("held")) and self.data.current.exists()
 
     def _refuse_no_way_back(self) -> None:
         if self.marker.reached("committed") and not self.marker.values.get("rejected"):
             raise RestoreFailed(
-                f"the restore is {self.marker.stage} here: etcd may have taken writes on the new data. "
-                f"The old data is in {self.data.old}"
+                f"the restore is at stage {self.marker.stage} and cannot be rolled back, because etcd may have "
+                f"accepted writes since. The old data is in {self.data.old}"
             )
 
 
-# How a node reaches a stage; each returns whether that changed anything.
+# The method for each stage, which returns whether it changed anything.
 VERBS: dict[str, Callable[[Restore], bool]] = {
     "begun": Restore.begin,
     "prepared": Restore.prepare,
@@ -600,11 +593,7 @@ VERBS: dict[str, Callable[[Restore], bool]] = {
 def main() -> None:
     module = AnsibleModule(
         argument_spec={
-            "stage": {
-                "type": "str",
-                "required": True,
-                "choices": [*VERBS],
-            },
+            "stage": {"type": "str", "required": True, "choices": [*VERBS]},
             "restore": {"type": "str", "required": True},
             "backup": {"type": "str", "default": ""},
             "sha256": {"type": "str", "default": ""},

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: cpkit_retire
-short_description: Stop and disable units, and move files into a dated folder
+short_description: Stop and disable units, and move files into a dated directory
 description:
-  - Nothing is deleted. What is on another file system stays there, and a link in the folder points to it.
-  - A call after an interrupted one continues in the same folder.
+  - Nothing is deleted. Files on another file system stay on it, and the dated directory links to them.
+  - After an interruption, the next call continues in the same directory.
 options:
   units:
-    description: Units that are stopped and disabled first, one after the other.
+    description: Units to stop and disable first, in this order.
     type: list
     elements: str
     default: []
   paths:
-    description: Files and folders that are moved; C(/etc/cni/net.d/*) moves what is in a folder that somebody watches.
+    description: Files and directories to move. Use a pattern such as C(/etc/cni/net.d/*) to keep a watched directory.
     type: list
     elements: str
     default: []
   root:
-    description: Where the dated folders are.
+    description: The parent of the dated directories.
     type: str
     default: /var/lib/cpkit/aside
 author: cpkit
@@ -28,11 +28,11 @@ author: cpkit
 
 RETURN = r"""
 folder:
-  description: Where everything is now; empty when nothing was there.
+  description: The dated directory, or empty if there was nothing to move.
   type: str
   returned: always
 paths:
-  description: What was moved.
+  description: The paths that were moved.
   type: list
   returned: always
 """
@@ -51,7 +51,7 @@ UNFINISHED = "unfinished"
 
 
 class Aside:
-    """The folder that everything is moved into; a link to it remains after an interrupted call."""
+    """The directory that files are moved into. A link marks it as unfinished, so that the next call can resume."""
 
     def __init__(self, root: Path) -> None:
         self.mark = root / UNFINISHED
@@ -60,16 +60,16 @@ class Aside:
         self.folder = begun if self.begun else root / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
 
     def begin(self) -> None:
-        """Create the folder, and a link to it until everything is there."""
+        """Create the directory, and mark it as unfinished."""
         make_folder(self.folder, 0o700)
         if not self.begun:
             self.mark.symlink_to(self.folder)
         sync(self.mark.parent)
 
     def take(self, path: Path) -> None:
-        """Move a file or folder; of a mount point only the contents."""
+        """Move a file or directory aside. For a mount point, move only its contents."""
         if is_mount(path):
-            self.beside(path, path / f".aside-{self.folder.name}", [each for each in path.iterdir() if _content(each)])
+            self.beside(path, path / f".aside-{self.folder.name}", [*filter(_content, path.iterdir())])
             return
         target = self.folder / path.relative_to("/")
         make_folder(target.parent, 0o700)
@@ -81,15 +81,15 @@ class Aside:
             self.beside(path, path.with_name(f".{path.name}.aside-{self.folder.name}"), [path])
         sync(path.parent)
 
-    def beside(self, path: Path, place: Path, things: list[Path]) -> None:
-        """Move files within their own file system, and link to them from the folder."""
+    def beside(self, path: Path, place: Path, paths: list[Path]) -> None:
+        """Move files within their own file system, and link to them from the dated directory."""
         link = self.folder / path.relative_to("/")
         make_folder(link.parent, 0o700)
         if not link.is_symlink():
             link.symlink_to(place)
         make_folder(place, 0o700)
-        for thing in things:
-            thing.rename(place / thing.name)
+        for source in paths:
+            source.rename(place / source.name)
         sync(place)
 
     def end(self) -> None:
@@ -101,14 +101,14 @@ def _content(path: Path) -> bool:
     return path.name != "lost+found" and not path.name.startswith(".aside-")
 
 
-def there(path: Path) -> bool:
+def exists(path: Path) -> bool:
     if not path.is_symlink() and is_mount(path):
         return any(map(_content, path.iterdir()))
     return os.path.lexists(path)
 
 
 def loaded(unit: str) -> bool:
-    """Whether a unit runs, or starts with the machine."""
+    """Whether a unit is running or enabled."""
     state = properties(unit)
     return state.get("ActiveState") not in {"inactive", "failed"} or state.get("UnitFileState") == "enabled"
 
@@ -130,8 +130,9 @@ def main() -> None:
     )
     wanted = module.params
     units = [unit for unit in wanted["units"] if loaded(unit)]
-    found = [path for each in wanted["paths"] for path in sorted(glob(each))]  # noqa: PTH207 - finds broken links, too
-    paths = [path for path in found if there(Path(path))]
+    # Unlike Path.glob, glob also finds broken links.
+    matches = [path for pattern in wanted["paths"] for path in sorted(glob(pattern))]  # noqa: PTH207
+    paths = [path for path in matches if exists(Path(path))]
     aside = Aside(Path(wanted["root"]))
     folder = str(aside.folder) if paths or aside.begun else ""
     result = {"changed": bool(units or paths or aside.begun), "folder": folder, "paths": paths}

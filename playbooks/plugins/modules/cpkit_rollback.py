@@ -7,11 +7,11 @@ module: cpkit_rollback
 short_description: Restore the files that C(cpkit_files) replaced, or remove them
 options:
   path:
-    description: The folder given to C(cpkit_files) as C(keep).
+    description: The directory that was passed to C(cpkit_files) as C(keep).
     type: str
     required: true
   state:
-    description: Whether the replaced files are put back, or only removed from the folder.
+    description: Whether to restore the replaced files, or to delete them.
     type: str
     choices: [restored, removed]
     required: true
@@ -22,9 +22,9 @@ options:
     default: []
   restart:
     description:
-      - Units that run with the files, in the order of their start. All are restarted if files were put back,
-        else only those that do not run as their files say.
-      - One that does not start is only a warning, as it may not have run before either.
+      - The units that use the files, in start order. If any file was restored, all of them are restarted. Otherwise
+        only those that are stopped, disabled, or out of date are.
+      - A unit that fails to start causes only a warning, because it may have been down before the change.
     type: list
     elements: str
     default: []
@@ -33,7 +33,7 @@ author: cpkit
 
 RETURN = r"""
 paths:
-  description: The files that were put back.
+  description: The files that were restored.
   type: list
   returned: always
 """
@@ -65,7 +65,7 @@ def main() -> None:
         if restoring:
             units = [f"{unit.removesuffix('.service')}.service" for unit in module.params["restart"]]
             _restart(module, [unit for unit in units if plan.paths or not is_settled(unit)])
-        remove_kept(folder)  # only now, so that an interrupted rollback can be repeated
+        remove_kept(folder)  # last, so that an interrupted rollback can be repeated
     module.exit_json(changed=exists, paths=plan.paths)
 
 

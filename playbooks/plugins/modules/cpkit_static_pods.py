@@ -1,4 +1,4 @@
-"""Ansible module: restart static Pods that still use files of before."""
+"""Ansible module: restart static Pods that still use an outdated kubeconfig."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ DOCUMENTATION = r"""
 module: cpkit_static_pods
 short_description: Restart static Pods that have not read their kubeconfig since it changed
 description:
-  - Controllers of kubeadm's read the certificate in their kubeconfig only when they start.
-  - Their process is ended, and the kubelet starts it again. Their manifests stay where they are, so nothing is left to
-    do by hand if this is interrupted.
+  - In kubeadm clusters, the controllers read the certificate in their kubeconfig only at startup.
+  - The module terminates their processes, and the kubelet restarts them. The manifests are not moved, so an
+    interruption needs no manual cleanup.
 options:
   names:
-    description: Components of the control plane, each with a kubeconfig in C(/etc/kubernetes).
+    description: Control-plane components, each with a kubeconfig in C(/etc/kubernetes).
     type: list
     elements: str
     default: [kube-controller-manager, kube-scheduler]
   stranded:
     description:
-      - Also end an API server whose etcd does not run. The kubelet asks it about each static Pod before it starts that,
-        and would wait minutes for an answer.
+      - Also kill the API server if its etcd is not running. The kubelet queries it before starting each static Pod,
+        and would wait minutes for a response.
     type: bool
     default: false
 author: cpkit
@@ -26,7 +26,7 @@ author: cpkit
 
 RETURN = r"""
 restarted:
-  description: The components whose process was ended.
+  description: The components whose processes were terminated.
   type: list
   returned: always
 """
@@ -55,21 +55,17 @@ def started(pid: int) -> float:
 def main() -> None:
     module = AnsibleModule(
         argument_spec={
-            "names": {
-                "type": "list",
-                "elements": "str",
-                "default": ["kube-controller-manager", "kube-scheduler"],
-            },
+            "names": {"type": "list", "elements": "str", "default": ["kube-controller-manager", "kube-scheduler"]},
             "stranded": {"type": "bool", "default": False},
         },
         supports_check_mode=True,
     )
-    found = {name: outdated(name) for name in module.params["names"]}
+    processes = {name: outdated(name) for name in module.params["names"]}
     if module.params["stranded"] and (MANIFESTS / "etcd.yaml").exists() and not running("etcd"):
-        found["kube-apiserver"] = own_processes("kube-apiserver")
-    for name, pids in () if module.check_mode else found.items():
+        processes["kube-apiserver"] = own_processes("kube-apiserver")
+    for name, pids in () if module.check_mode else processes.items():
         end(pids, signal.SIGKILL if name == "kube-apiserver" else signal.SIGTERM)  # it needs etcd to shut down
-    restarted = [name for name, pids in found.items() if pids]
+    restarted = [name for name, pids in processes.items() if pids]
     module.exit_json(changed=bool(restarted), restarted=restarted)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 name: cpkit
-short_description: The variables of a cluster as cpkit validates them
+short_description: Provide the cluster variables that cpkit has validated
 description:
-  - Every host in a group of the cluster gets what C(cpkit inventory) shows, with defaults and without passwords.
-  - These values go before those of the inventory's files. Variables of plays and C(--extra-vars) go before them.
-  - A playbook does not start with an inventory that is not valid.
+  - Each cluster host gets the values that C(cpkit inventory) shows, including defaults but not passwords.
+  - These values override the inventory's files. Play variables and C(--extra-vars) override them.
+  - An invalid inventory stops the playbook before it starts.
 """
 
 from functools import cache
@@ -27,9 +27,9 @@ try:
     from cpkit.inventory.spec import ROLES
     from cpkit.ssh import ansible_variables
 except ImportError:
-    WITHOUT = "these playbooks need the ansible-playbook that is installed beside cpkit, in the same environment"
+    IMPORT_ERROR = "these playbooks must be run with the ansible-playbook from cpkit's own Python environment"
 else:
-    WITHOUT = ""
+    IMPORT_ERROR = ""
 
 
 @cache
@@ -39,27 +39,27 @@ def ssh_variables(hosts_file: str, name: str) -> dict[str, str | bool]:
 
 
 def keep_no_remote_files() -> None:
-    """Override the one setting that turns pipelining off and has no variable."""
+    """Override the only setting that disables pipelining and has no variable."""
     if constants.DEFAULT_KEEP_REMOTE_FILES:
         Display().warning("ANSIBLE_KEEP_REMOTE_FILES is ignored, because it would leave keys in files on the nodes")
         constants.DEFAULT_KEEP_REMOTE_FILES = False
 
 
 class VarsModule(BaseVarsPlugin):
-    REQUIRES_ENABLED = True  # by the settings, which put it after the plugin that reads host_vars
+    REQUIRES_ENABLED = True  # ansible.cfg enables it after the plugin that reads host_vars
     is_stateless = True
 
     def get_vars(self, loader: Any, path: str, entities: list[Any]) -> dict[str, Any]:  # noqa: ARG002
-        if WITHOUT:
-            raise AnsibleError(WITHOUT)
-        found: dict[str, Any] = {}
+        if IMPORT_ERROR:
+            raise AnsibleError(IMPORT_ERROR)
+        variables: dict[str, Any] = {}
         for host in entities if not is_reading(loader) else ():
             if not isinstance(host, Host) or not {group.name for group in host.get_groups()} & {*ROLES}:
                 continue
             keep_no_remote_files()
             try:
                 file = host.vars["inventory_file"]
-                found |= role_variables(file)[host.name] | ssh_variables(file, host.name)
+                variables |= role_variables(file)[host.name] | ssh_variables(file, host.name)
             except CpkitError as error:
-                raise AnsibleError(f"{error}\n  {error.hint}") from None  # Ansible would repeat it
-        return found
+                raise AnsibleError(f"{error}\n  {error.hint}") from None  # Ansible would print the cause again
+        return variables

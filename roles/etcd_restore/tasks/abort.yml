@@ -3,7 +3,7 @@
   ansible.builtin.assert:
     that: ansible_play_hosts | sort == groups['control_plane'] | difference(etcd_restore_lost) | sort
     fail_msg: >-
-      A restore is rolled back on all control-plane nodes at once: omit --limit, and start the other nodes or name them
+      A restore is rolled back on all control-plane nodes at once. Remove --limit, and either start the other nodes or list them
       in etcd_restore_lost.
     quiet: true
 

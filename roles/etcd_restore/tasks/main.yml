@@ -5,7 +5,7 @@
   ansible.builtin.assert:
     that: ansible_play_hosts | sort == groups['control_plane'] | difference(etcd_restore_lost) | sort
     fail_msg: >-
-      A restore changes all control-plane nodes at once: omit --limit, and start the other nodes or name them in
+      A restore changes all control-plane nodes at once. Remove --limit, and either start the other nodes or list them in
       etcd_restore_lost.
     quiet: true
 

@@ -23,11 +23,11 @@
   ansible.builtin.assert:
     that: kube_apiserver__reached.status == 200
     fail_msg: >-
-      {{ kube_apiserver__endpoint }} does not answer here, although the API server is ready:
+      {{ kube_apiserver__endpoint }} is unreachable from this node, although its API server is ready:
       {{ kube_apiserver__reached.msg | regex_replace('^Status code was .*?: ', '') }}.
-      Your load balancer must lead to port 6443 of the control plane, and each of these nodes back to itself, too. If others get
-      an answer, have it hide the addresses of clients (AWS: no client IP preservation), or let /etc/hosts of each node lead the
-      endpoint's name to the node itself.
+      Your load balancer must forward to port 6443 of the control-plane nodes, and must support hairpin traffic. If other clients
+      can connect, disable client IP preservation (as AWS calls it), or map the endpoint's name to the node's own address in
+      /etc/hosts on each control-plane node.
     quiet: true
   run_once: true
   when: kube_apiserver__reached is not skipped

@@ -37,6 +37,6 @@
 - name: Check that the static Pods are ready
   ansible.builtin.assert:
     that: kubeadm__pods_ready
-    fail_msg: "the control plane is not ready with the new kubelet: {{ kubeadm__pods.stderr or 'see journalctl -u kubelet' }}"
+    fail_msg: "the control plane did not become ready after the kubelet upgrade: {{ kubeadm__pods.stderr or 'see journalctl -u kubelet' }}"
     quiet: true
   when: kubeadm__pods is not skipped

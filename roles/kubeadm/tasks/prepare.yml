@@ -21,8 +21,8 @@
   ansible.builtin.assert:
     that: kubeadm__fetched.rc == 0
     fail_msg: >-
-      dnf cannot install Kubernetes {{ cluster__kubernetes }}: {{ kubeadm__fetched.stderr or kubeadm__fetched.msg }}. Each minor has
-      a repository of its own: name it in /etc/yum.repos.d, and hold the packages by its line `exclude`, not by versionlock
+      dnf cannot install Kubernetes {{ cluster__kubernetes }}: {{ kubeadm__fetched.stderr or kubeadm__fetched.msg }}. Each minor
+      version has its own repository. Add it to /etc/yum.repos.d, and hold the packages with its `exclude` line, not with versionlock
     quiet: true
   when: kubeadm__form == 'rpm'
 
@@ -44,8 +44,8 @@
   ansible.builtin.assert:
     that: "'| ' ~ cluster__kubernetes ~ '-' in kubeadm__offered.stdout"
     fail_msg: >-
-      its package repositories have no kubeadm {{ cluster__kubernetes }}. Each minor has one of its own: name it in
-      /etc/apt/sources.list.d
+      the node's package repositories have no kubeadm {{ cluster__kubernetes }}. Each minor version has its own repository. Add it
+      to /etc/apt/sources.list.d
     quiet: true
   when: kubeadm__form == 'deb'
 

@@ -17,7 +17,7 @@
 - name: Check that an interface has the node's address
   ansible.builtin.assert:
     that: load_balancer__interface | length > 0
-    fail_msg: "no interface has the address {{ node_address }}: is node_address right?"
+    fail_msg: "no interface has the address {{ node_address }}. Check node_address in the inventory"
     quiet: true
 
 # TLS requires a server certificate, although no client verifies this one. What matters is that HAProxy verifies its

@@ -3,8 +3,8 @@
   ansible.builtin.assert:
     that: cluster__layout.managed or lock_kubeadm and not cluster__layout.read_only
     fail_msg: >-
-      {{ cluster_layout }} runs the control plane of {{ cluster_name }}, and this playbook works only where cpkit does.
-      Use {{ cluster_layout }}
+      {{ cluster_layout }} manages the control plane of {{ cluster_name }}, and this playbook supports only cpkit-managed clusters.
+      Use {{ cluster_layout }} instead
     quiet: true
   run_once: true
   vars: {lock__refusal: refused}

@@ -1,5 +1,5 @@
 ---
-- name: Lock the cluster and prepare the machines
+- name: Lock the cluster and prepare the hosts
   ansible.builtin.import_playbook: ../../../playbooks/steps/prepare.yml
 
 - name: Install and start etcd
@@ -9,5 +9,5 @@
   roles:
     - etcd
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: ../../../playbooks/unlock.yml

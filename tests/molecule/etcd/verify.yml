@@ -20,7 +20,7 @@
       register: service
       changed_when: false
 
-    - name: It runs as its own user, is enabled, and only that user can read its data
+    - name: Check that etcd is enabled, runs as its own user, and has private data
       ansible.builtin.assert:
         that:
           - "['ActiveState=active', 'UnitFileState=enabled', 'Type=notify', 'NRestarts=0'] is subset(service.stdout_lines)"
@@ -34,7 +34,7 @@
       register: health
       changed_when: false
 
-    - name: All are healthy
+    - name: Check that all members are healthy
       ansible.builtin.assert:
         that:
           - health.results[1].stdout | from_json | map(attribute='health') == [true, true, true]
@@ -44,7 +44,7 @@
       register: members
       changed_when: false
 
-    - name: The members are the nodes, all of them voters
+    - name: Check that every node is a voting member
       ansible.builtin.assert:
         that:
           - (members.stdout | from_json).members | map(attribute='name') | sort == groups.control_plane | sort
@@ -61,7 +61,7 @@
       changed_when: false
       failed_when: read.stdout_lines | select | map('replace', 'from/', '') | sort != groups.control_plane | sort
 
-    - name: Connect without a certificate, with one of another CA, and without TLS
+    - name: Connect without a certificate, with one from another CA, and without TLS
       ansible.builtin.command: curl --silent --show-error --max-time 5 {{ item }}/health
       loop:
         - --cacert {{ pki }}/ca.crt https://127.0.0.1:2379
@@ -76,26 +76,26 @@
       changed_when: false
       failed_when: rejected.rc in [0, 7, 28]
 
-    - name: List the addresses on which it listens
+    - name: List the addresses that etcd listens on
       ansible.builtin.shell: ss --no-header --listening --tcp --numeric --processes | awk '/etcd/ {print $4}'
       register: listening
       changed_when: false
       failed_when: >-
         listening.stdout_lines | sort != ['127.0.0.1:2379', '127.0.0.1:2381', node_address ~ ':2379', node_address ~ ':2380'] | sort
 
-    - name: Read its metrics on loopback
+    - name: Read the metrics on the loopback address
       ansible.builtin.uri:
         url: http://127.0.0.1:2381/metrics
         return_content: true
       register: metrics
       failed_when: "'etcd_server_quota_backend_bytes 8.589934592e+09' not in metrics.content"
 
-    - name: Kill it on one node
+    - name: Kill etcd on one node
       ansible.builtin.command: systemctl kill --signal=KILL etcd
       changed_when: true
       run_once: true
 
-    - name: It restarts by itself, and has the same data as the others
+    - name: Check that etcd restarts and has the same data as the other members
       ansible.builtin.command: "{{ etcdctl }} --endpoints={{ all_endpoints }} endpoint hashkv -w json"
       register: hashes
       changed_when: false
@@ -110,7 +110,7 @@
     inventories: "{{ ansible_inventory_sources | map('regex_replace', '^', '--inventory=') | list }}"
     other: [--extra-vars, etcd_heartbeat_interval_ms=150, "{{ molecule_scenario_directory }}/converge.yml"]
   tasks:
-    - name: Show the changes of another setting
+    - name: Preview a changed setting
       ansible.builtin.command:
         argv: "{{ ['ansible-playbook', '--check', '--diff'] + inventories + other }}"
       register: shown
@@ -118,7 +118,7 @@
       failed_when: >-
         shown.rc != 0 or '+  --heartbeat-interval=150' not in shown.stdout or 'bootstrap would refuse' not in shown.stdout + shown.stderr
 
-    - name: Bootstrap with it, which is refused
+    - name: Check that bootstrap refuses the changed setting
       ansible.builtin.command:
         argv: "{{ ['ansible-playbook'] + inventories + other }}"
       register: refused

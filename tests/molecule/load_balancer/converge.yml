@@ -1,5 +1,5 @@
 ---
-- name: Create the CA with which the load balancers verify API servers
+- name: Create the CA that the load balancers use to verify API servers
   hosts: control_plane
   become: true
   any_errors_fatal: true
@@ -19,5 +19,5 @@
     - node
     - load_balancer
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: ../../../playbooks/unlock.yml

@@ -4,17 +4,17 @@
   register: before
   changed_when: false
 
-- name: Exactly one load balancer has it
+- name: Check that exactly one load balancer has the VIP
   ansible.builtin.assert:
     that: groups.load_balancer | map('extract', hostvars, 'before') | map(attribute='stdout') | select | length == 1
   run_once: true
 
-- name: Stop a service there
+- name: Stop a service on that load balancer
   ansible.builtin.command: "{{ broken_by }}"
   changed_when: true
   when: before.stdout | length > 0
 
-- name: The VIP moves to the other load balancer
+- name: Check that the VIP moves to the other load balancer
   ansible.builtin.command: ip -brief address show to {{ cluster__endpoint_host }}
   register: vip
   changed_when: false
@@ -26,7 +26,7 @@
   ansible.builtin.command: systemctl start haproxy keepalived
   changed_when: true
 
-- name: The recovered load balancer becomes the backup
+- name: Check that the recovered load balancer becomes the backup
   ansible.builtin.shell: journalctl --unit keepalived --output cat | grep -o 'Entering .* STATE' | tail -1
   register: state
   changed_when: false

@@ -3,7 +3,7 @@
   hosts: control_plane
   become: true
   tasks:
-    - name: Stop the server of an earlier verification
+    - name: Stop the server from an earlier test run
       ansible.builtin.command: systemctl stop readyz
       register: stopped
       changed_when: stopped.rc == 0
@@ -22,20 +22,20 @@
       register: services
       changed_when: false
 
-    - name: They run, are enabled, and HAProxy accepts its configuration
+    - name: Check that the services are running and enabled, and that the configuration is valid
       ansible.builtin.assert:
         that: >-
           services.stdout_lines == ['active', 'active', 'enabled', 'enabled', '/etc/haproxy/haproxy.cfg 644 root:root',
           '/etc/haproxy/kubernetes-ca.crt 644 root:root', '/etc/keepalived/keepalived.conf 644 root:root', 'valid']
         fail_msg: "{{ services.stdout_lines }}"
 
-    - name: Find private keys, of which there are none
+    - name: Check that there are no private keys
       ansible.builtin.shell: grep -rl 'PRIVATE KEY' /etc/haproxy /etc/keepalived /etc/kubernetes
       register: keys
       changed_when: false
       failed_when: keys.stdout | length > 0
 
-    - name: List the addresses on which HAProxy listens
+    - name: List the addresses that HAProxy listens on
       ansible.builtin.shell: ss --no-header --listening --tcp --numeric --processes | awk '/haproxy/ {print $4}'
       register: listening
       changed_when: false
@@ -56,7 +56,7 @@
       retries: 20
       delay: 0.2
 
-    - name: It reports the control-plane node as down
+    - name: Check that HAProxy reports the control-plane node as down
       ansible.builtin.assert:
         that: pages.results[3].content is search('kube-apiserver,' ~ groups.control_plane[0] ~ ',.*,DOWN')
 
@@ -64,7 +64,7 @@
   hosts: control_plane
   become: true
   tasks:
-    - name: Serve /readyz with a certificate of another CA
+    - name: Serve /readyz with a certificate from another CA
       ansible.builtin.include_tasks: serve.yml
       vars: {certificate: etcd/server}
 
@@ -72,7 +72,7 @@
   hosts: load_balancer
   become: true
   tasks:
-    - name: HAProxy rejects its certificate
+    - name: Check that HAProxy rejects the certificate
       ansible.builtin.uri:
         url: http://127.0.0.1:8404/stats;csv
         return_content: true
@@ -93,7 +93,7 @@
   hosts: load_balancer
   become: true
   tasks:
-    - name: HAProxy reports it as up
+    - name: Check that HAProxy reports the server as up
       ansible.builtin.uri:
         url: http://127.0.0.1:8404/monitor
       register: monitor
@@ -101,7 +101,7 @@
       retries: 30
       delay: 0.2
 
-    - name: Reach it through the VIP, verified by the cluster's CA
+    - name: Connect through the VIP, and verify the certificate with the cluster CA
       ansible.builtin.command: >-
         curl --silent --fail --max-time 5 --cacert /etc/haproxy/kubernetes-ca.crt
         https://{{ cluster__endpoint_host }}:{{ cluster__endpoint_port }}/readyz
@@ -114,10 +114,10 @@
   become: true
   any_errors_fatal: true
   tasks:
-    - name: It moves when HAProxy stops
+    - name: Check that the VIP moves when HAProxy stops
       ansible.builtin.include_tasks: move.yml
       vars: {broken_by: systemctl stop haproxy}
 
-    - name: It moves back when keepalived is killed
+    - name: Check that the VIP moves back when keepalived is killed
       ansible.builtin.include_tasks: move.yml
       vars: {broken_by: systemctl kill --signal=KILL keepalived}

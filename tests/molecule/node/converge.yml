@@ -1,5 +1,5 @@
 ---
-- name: Prepare every machine
+- name: Prepare every host
   hosts: control_plane:load_balancer
   become: true
   roles:

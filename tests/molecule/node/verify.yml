@@ -1,9 +1,9 @@
 ---
-- name: Verify the machines
+- name: Verify the hosts
   hosts: control_plane:load_balancer
   become: true
   tasks:
-    - name: Read the cluster's record and etcd's user
+    - name: Read the cluster record and the etcd user
       ansible.builtin.shell: |
         stat --format '%n %a %U:%G' /etc/cpkit /etc/cpkit/cluster.json
         cat /etc/cpkit/cluster.json
@@ -12,7 +12,7 @@
       changed_when: false
       failed_when: false
 
-    - name: The record names the cluster, the node and its address
+    - name: Check that the record has the cluster name, node name, and address
       ansible.builtin.assert:
         that:
           - result.stdout_lines[:2] == ['/etc/cpkit 755 root:root', '/etc/cpkit/cluster.json 644 root:root']
@@ -20,7 +20,7 @@
           - (result.stdout_lines[2] | from_json).node == inventory_hostname
           - (result.stdout_lines[2] | from_json).address == node_address
 
-    - name: The user etcd exists only on control-plane nodes, and cannot log in
+    - name: Check that the etcd user exists only on control-plane nodes, and cannot log in
       ansible.builtin.assert:
         that: >-
           result.stdout_lines[3] is match('^etcd:.*:/var/lib/etcd:/usr/sbin/nologin$')

@@ -1,6 +1,6 @@
 ---
-- name: Lock the cluster and prepare the machines
+- name: Lock the cluster and prepare the hosts
   ansible.builtin.import_playbook: ../../../playbooks/steps/prepare.yml
 
-- name: Release the cluster's lock
+- name: Release the cluster lock
   ansible.builtin.import_playbook: ../../../playbooks/unlock.yml

@@ -25,7 +25,7 @@
       register: installed
       changed_when: false
 
-    - name: Every file is there with its mode and owner, and nothing else
+    - name: Check the exact set of files, with their modes and owners
       ansible.builtin.assert:
         that: difference | length == 0
         fail_msg: "{{ difference }}"
@@ -72,7 +72,7 @@
       register: keys
       changed_when: false
 
-    - name: Nodes share the CAs' keys, and no others
+    - name: Check that nodes share only the CA keys
       ansible.builtin.assert:
         that:
           - shared | map('regex_replace', '^.* ', '') | sort == ['ca.key', 'etcd/ca.key', 'front-proxy-ca.key', 'sa.key']
@@ -87,17 +87,17 @@
       register: kubeadm
       changed_when: false
 
-    - name: kubeadm finds all its certificates, valid for a year
+    - name: Check that kubeadm finds all certificates, and that they are valid for a year
       ansible.builtin.assert:
         that:
           - report.certificateAuthorities | map(attribute='name') | sort == ['ca', 'etcd-ca', 'front-proxy-ca']
-          - found | map(attribute='name') | sort == ['admin.conf', 'apiserver', 'apiserver-etcd-client', 'apiserver-kubelet-client',
+          - present | map(attribute='name') | sort == ['admin.conf', 'apiserver', 'apiserver-etcd-client', 'apiserver-kubelet-client',
             'etcd-healthcheck-client', 'etcd-peer', 'etcd-server', 'front-proxy-client']
-          - found | map(attribute='residualTime') | min > 364 * 86400
+          - present | map(attribute='residualTime') | min > 364 * 86400
         fail_msg: "{{ report | to_json }}"
       vars:
         report: "{{ kubeadm.stdout | from_json }}"
-        found: "{{ report.certificates | rejectattr('missing') | list }}"
+        present: "{{ report.certificates | rejectattr('missing') | list }}"
 
     - name: Find files that must not be left behind
       ansible.builtin.shell: |

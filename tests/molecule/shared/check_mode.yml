@@ -10,7 +10,7 @@
       register: check_mode
       changed_when: false
 
-    - name: Nothing would change
+    - name: Check that nothing would change
       ansible.builtin.assert:
         that:
           - check_mode.stdout is search('changed=0')

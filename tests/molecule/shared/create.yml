@@ -1,5 +1,5 @@
 ---
-- name: Create the machines
+- name: Create the hosts
   hosts: localhost
   vars:
     lab: "{{ molecule_yml.platforms[0] }}"
@@ -17,7 +17,7 @@
       register: inventory
       changed_when: false
 
-    - name: Link it for the later steps
+    - name: Link the inventory for later steps
       ansible.builtin.file:
         path: "{{ molecule_ephemeral_directory }}/lab"
         src: "{{ inventory.stdout }}"

@@ -1,5 +1,5 @@
 ---
-- name: Delete the machines
+- name: Delete the hosts
   hosts: localhost
   tasks:
     - name: Delete the lab
@@ -9,7 +9,7 @@
       changed_when: down.rc == 0
       failed_when: down.rc != 0 and 'there is no lab' not in down.stderr
 
-    - name: Remove the link to its inventory
+    - name: Remove the link to the inventory
       ansible.builtin.file:
         path: "{{ molecule_ephemeral_directory }}/lab"
         state: absent

@@ -1,5 +1,5 @@
 ---
-- name: Run in check mode on new machines
+- name: Run in check mode on new hosts
   hosts: localhost
   tasks:
     - name: Run the roles with --check and --diff
@@ -10,7 +10,7 @@
       register: dry_run
       changed_when: false
 
-    - name: Changes are reported, and no secret is printed
+    - name: Check that changes are reported and no secret is printed
       ansible.builtin.assert:
         that:
           - dry_run.stdout is search('changed=[1-9]')
@@ -27,6 +27,6 @@
       ansible.builtin.command: >-
         find /etc/cpkit /etc/kubernetes /opt/cpkit /var/lib/etcd /run/cpkit
         /etc/haproxy/kubernetes-ca.crt /etc/keepalived/keepalived.conf /etc/systemd/system/etcd.service -maxdepth 0
-      register: found
+      register: installed
       changed_when: false
-      failed_when: found.stdout | length > 0
+      failed_when: installed.stdout | length > 0
