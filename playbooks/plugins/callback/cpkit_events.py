@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any
 
 from ansible.plugins.callback import CallbackBase
+from ansible.plugins.loader import filter_loader, lookup_loader, test_loader
 
 # Ansible forks a worker for each task on each host. The modules that lookups and actions need are imported once
 # here, because importing them takes ten times as long as the rest of a worker's job.
@@ -48,6 +49,8 @@ class CallbackModule(CallbackBase):
 
     def __init__(self) -> None:
         super().__init__()
+        # Like the imports above, these would otherwise be loaded again in every worker.
+        _ = [*filter_loader.all(), *test_loader.all(), *map(lookup_loader.get, ("cpkit", "file", "template"))]
         descriptor = os.environ.pop("CPKIT_EVENTS", "")
         self._stream = os.fdopen(int(descriptor), "w", buffering=1, encoding="utf-8") if descriptor.isdigit() else None
 

@@ -546,7 +546,7 @@ class Restore:
         return True
 
     def start_old_etcd(self) -> bool:
-        """Start etcd with the old data, without waiting, because it may have had no quorum before the restore either."""
+        """Start etcd with the old data. Do not wait, because it may have lacked quorum before the restore too."""
         if self._served:
             self.runs.start_soon(("etcd",))
         return self._served
