@@ -25,9 +25,9 @@ from cpkit.backup.keys import ChunkReader, EncryptWith, Passphrase, Recipients, 
 from cpkit.backup.passphrase import Readable
 from cpkit.backup.signature import public_half
 from cpkit.backup.source import choose_member, count_resources, refuse_minority
+from cpkit.backup.stopped import choose_stopped, open_copy, stopped_members
 from cpkit.backup.store import Store, open_store
 from cpkit.backup.verify import Advance, Digest
-from cpkit.change.stopped import choose_stopped, open_copy, stopped_members
 from cpkit.errors import CpkitError
 from cpkit.etcd.client import EtcdError, MemberClient
 from cpkit.inventory.cluster import Cluster, ExternalMember, Node
@@ -75,7 +75,7 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
         with step("Choose an etcd member"):
             facts = collect(cluster)
             stopped = stopped_members(facts, options.node)
-            source = choose_stopped(cluster, stopped) if stopped else choose_member(facts, only=options.node)
+            source = choose_stopped(cluster, stopped, run.log) if stopped else choose_member(facts, only=options.node)
             listener.say(f"from {source.node}: {source.reason}")
         member = cluster.members[source.node]
         # Use the member's own node, or any reachable node for an external member.
@@ -100,7 +100,7 @@ def take_backup(cluster: Cluster, options: BackupOptions, listener: Listener) ->
                     files, secret = without_secrets(files)
                     listener.say(f"omitted because the backup is not encrypted: {', '.join(secret)}")
             with (
-                open_copy(connection, cluster, stopped[node.name])
+                open_copy(connection, cluster, stopped[node.name], run.log)
                 if stopped
                 else etcd.open_member(member, timeout=CALL_TIMEOUT)
             ) as client:

@@ -5,7 +5,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
-from cpkit.change.stopped import serve_alone
+from cpkit.backup.stopped import serve_alone
 from tests.contract.etcd_members import EtcdMember, etcd_binary, local_etcd, wait_for_quorum
 from tests.contract.processes import free_port
 
@@ -29,7 +29,7 @@ def test_a_member_that_has_lost_the_others_can_be_read(tmp_path: Path) -> None:
                 shutil.copy(home / f"tls.{kind}", home / f"{name}.{kind}")
         shutil.copytree(home / "data" / "member", tmp_path / "copy" / "member")
         port = free_port()
-        flags = serve_alone(str(tmp_path / "copy"), str(home), port, free_port())
+        flags = [f"--data-dir={tmp_path}/copy", *serve_alone(str(home), port, free_port())]
         process = subprocess.Popen([etcd_binary(), *flags], stderr=subprocess.DEVNULL)
         reader = EtcdMember("cp1", port, "", process, local.authority)
         local.cleanup.callback(reader.stop)

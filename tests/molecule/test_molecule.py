@@ -19,6 +19,7 @@ NEED_A_RUNNING_CLUSTER = {
     "ca_rotation",
     "certificates",
     "encryption_keys",
+    "etcd_copy",
     "etcd_restore",
     "gate",
     "kubeadm",

@@ -2,7 +2,7 @@ import pytest
 
 from cpkit.backup.archive import Hash
 from cpkit.backup.source import choose_member, refuse_minority
-from cpkit.change.stopped import stopped_members
+from cpkit.backup.stopped import stopped_members
 from cpkit.errors import Refused, Unreachable
 from tests.unit.health_snapshots import Edit, Raw, captured, document, snapshot_with
 

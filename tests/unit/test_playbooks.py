@@ -12,7 +12,7 @@ from cpkit.paths import ansible_root
 
 PLAYBOOKS = sorted((ansible_root() / "playbooks").rglob("*.yml"))
 PLAYBOOKS = [path for path in PLAYBOOKS if path.parent.name in {"playbooks", "steps"}]
-READ_ONLY = {"gate"}  # roles that change nothing
+READ_ONLY = {"gate", "etcd_copy"}  # roles that leave a host as it was
 
 
 def plays(playbook: Path) -> Iterator[dict[str, Any]]:

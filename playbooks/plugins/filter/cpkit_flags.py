@@ -16,9 +16,9 @@ options:
 
 from typing import Any
 
-from cpkit.systemd import write_flags
+from cpkit.systemd import quote, write_flags
 
 
 class FilterModule:
     def filters(self) -> dict[str, Any]:
-        return {"cpkit_flags": write_flags}
+        return {"cpkit_flags": write_flags, "cpkit_systemd_quote": quote}
