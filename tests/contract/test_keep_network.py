@@ -63,7 +63,7 @@ def test_what_was_deleted_is_written_again(tmp_path: Path, command: str, startin
         assert keeper.stdout
         inside = ["nsenter", "--net", "--target", str(keeper.pid), "sh", "-c"]
         try:
-            assert "looking after" in keeper.stdout.readline()
+            assert "watching routes" in keeper.stdout.readline()
             subprocess.run([*inside, command], env=environment, check=True)
             assert wait_for(told.exists, bool, timeout=20)
         finally:

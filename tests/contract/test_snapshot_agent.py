@@ -23,6 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from cpkit.errors import CpkitError
 from cpkit.inventory.cluster import Node, SshTarget
+from cpkit.paths import ansible_root
 from cpkit.snapshot.agent import control_plane, pki, preflight, services, system, web
 from cpkit.snapshot.agent.health import read_health
 from cpkit.snapshot.agent.restore import read_restore
@@ -66,6 +67,14 @@ def test_the_agent_is_python_3_9_and_imports_only_the_standard_library_and_itsel
     imported = {node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
     imported |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
     assert {name.split(".")[0] for name in imported - {*agent_sources()}} <= sys.stdlib_module_names
+
+
+def test_code_for_nodes_has_the_syntax_of_python_3_9() -> None:
+    patterns = ("roles/*/files/*.py", "playbooks/plugins/module*/*.py")
+    paths = [path for pattern in patterns for path in ansible_root().glob(pattern)]
+    assert paths
+    for path in paths:
+        ast.parse(path.read_text(), path, feature_version=(3, 9))
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,7 @@
-"""Have kube-proxy and flannel write their rules and routes again when something else has deleted them.
+"""Make kube-proxy and flannel restore their rules and routes after another program has deleted them.
 
-`nft flush ruleset` does, with which nftables.service begins, and systemd-networkd when it is restarted. Neither program
-looks after what it has written: kube-proxy writes all of it again once an hour, and flannel never.
+nftables.service flushes the ruleset when it starts, and systemd-networkd deletes routes when it restarts. kube-proxy
+rewrites its rules only once an hour, and flannel never does.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import subprocess
 import time
 from contextlib import suppress
 
-# Of the packet filter, and whose they are.
+# nftables tables, and the units that own them.
 TABLES = {"kube-proxy": "kube-proxy", "flannel-ipv4": "flannel", "cpkit-policy": "cpkit-policy"}
 DEVICE = "flannel.1"
-# What the kernel tells of each change: a family of netlink's messages, and the group as a bit.
+# The netlink family and the multicast group mask for change notifications.
 ROUTES, RULES = (socket.NETLINK_ROUTE, 1 << 6), (12, 1 << 6)
-PAUSE = 2.0  # seconds; both programs write much in a row
+PAUSE = 2.0  # seconds; both programs make changes in bursts
 COMMAND_TIMEOUT = 30.0  # seconds
 
 
@@ -38,7 +38,7 @@ def read_tables() -> set[str]:
 
 
 def read_unreachable() -> set[str]:
-    """The nodes that flannel knows and has no route to."""
+    """Return flannel's neighbors that have no route."""
     neighbors = read("ip", "neighbour", "show", "dev", DEVICE, "nud", "permanent")
     routes = read("ip", "route", "show", "dev", DEVICE)
     if neighbors is None or routes is None:
@@ -56,22 +56,22 @@ def wait_for_change(listeners: list[socket.socket]) -> None:
     changed, _, _ = select.select(listeners, [], [])
     time.sleep(PAUSE)
     while changed:
-        with suppress(OSError):  # more than fits was told at once
+        with suppress(OSError):  # the receive buffer overflowed
             changed[0].recv(1 << 16)
         changed, _, _ = select.select(listeners, [], [], 0)
 
 
 def main() -> None:
     listeners, tables = [listen(*ROUTES), listen(*RULES)], read_tables()
-    print("looking after routes and rules", flush=True)
+    print("watching routes and nftables rules", flush=True)
     while True:
         wait_for_change(listeners)
         before, tables = tables, read_tables()
         lost = {TABLES[name] for name in before - tables} | ({"flannel"} if read_unreachable() else set())
-        # One that is just starting writes them by itself.
+        # A unit that is still starting writes its own rules.
         lost = {name for name in lost if read("systemctl", "is-active", name) == "active\n"}
         if lost:
-            print(f"something has deleted what {' and '.join(sorted(lost))} had written: restarting", flush=True)
+            print(f"restarting {' and '.join(sorted(lost))} because rules or routes were deleted", flush=True)
             # Restarting kube-proxy stops this service, and with it systemctl, so kube-proxy must come last.
             units = sorted(lost, key=lambda name: name == "kube-proxy")
             subprocess.run(["systemctl", "try-restart", "--no-block", *units], check=False)

@@ -1,7 +1,7 @@
-"""Serve /metrics/NAME of services that listen on the loopback, by TLS: metrics_relay.py SETTINGS.
+"""Serve the metrics of loopback-only services over TLS, at /metrics/NAME: metrics_relay.py SETTINGS.
 
-Who may ask is for the API to say: the bearer of a token that may get /metrics there. etcd's metrics are needed most
-when the API does not answer, so then those are served whom it has allowed within the last hour.
+The API server authorizes clients: their token must be allowed to get /metrics. etcd's metrics matter most while the
+API is down, so tokens that were allowed within the last hour are still accepted then.
 
 Any Pod can connect, so connections, headers and token reviews are limited before a client is authenticated.
 """
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 REVIEW = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-QUESTION = json.dumps({"spec": {"nonResourceAttributes": {"path": "/metrics", "verb": "get"}}})
-FRESH, WITHOUT_API = 60.0, 3600.0  # seconds for which the API's consent counts
+ACCESS_REVIEW = json.dumps({"spec": {"nonResourceAttributes": {"path": "/metrics", "verb": "get"}}})
+FRESH, WITHOUT_API = 60.0, 3600.0  # seconds for which an authorization is cached
 TIMEOUT = 3.0  # seconds; Prometheus waits for 10
 REJECTED = 10.0  # seconds for which an invalid token is not reviewed again
 CLIENTS, CLIENT_TIME = 32, 20.0  # authenticated clients at once, and the seconds that each of them gets
@@ -46,21 +46,21 @@ LARGEST = 16 << 20  # bytes of a service's metrics; etcd has 0.2 MiB
 SAMPLE = re.compile(rb"^(haproxy_\w+)(?:\{(.*)\})? ", re.MULTILINE)
 
 
-def ask(url: str, context: ssl.SSLContext, token: str = "", body: str | None = None) -> tuple[int, bytes]:
-    """The status and the body of an answer; 502 with the reason if there is none."""
+def fetch(url: str, context: ssl.SSLContext, token: str = "", body: str | None = None) -> tuple[int, bytes]:
+    """Return a response's status and body, or 502 with the reason if the request fails."""
     parts, headers = urlsplit(url), {"Content-Type": "application/json"}
     connection = HTTPConnection(parts.netloc, timeout=TIMEOUT)
-    if parts.scheme == "https":  # no token goes where anybody might listen
+    if parts.scheme == "https":  # tokens are never sent in clear text
         connection = HTTPSConnection(parts.netloc, timeout=TIMEOUT, context=context)
         headers.update({"Authorization": token} if token else {})
     try:
         with closing(connection):
             connection.request("POST" if body else "GET", parts.path, body, headers)
-            answer = connection.getresponse()
-            text = answer.read(LARGEST + 1)
+            response = connection.getresponse()
+            text = response.read(LARGEST + 1)
     except (OSError, HTTPException, ValueError) as error:
         return HTTPStatus.BAD_GATEWAY, f"{parts.netloc}: {type(error).__name__}\n".encode()
-    return (answer.status, text) if len(text) <= LARGEST else (HTTPStatus.BAD_GATEWAY, b"too many metrics\n")
+    return (response.status, text) if len(text) <= LARGEST else (HTTPStatus.BAD_GATEWAY, b"too many metrics\n")
 
 
 @dataclass
@@ -134,7 +134,7 @@ class RateLimit:
 
 
 class Tokens:
-    """Asks the API server about tokens, and remembers its answers by their digests."""
+    """Has the API server review tokens, and caches the results by the tokens' digests."""
 
     def __init__(self, review: Callable[[str], tuple[int, bytes]]) -> None:
         self.review = review
@@ -144,7 +144,7 @@ class Tokens:
         self.lock = threading.Lock()
 
     def judge(self, token: str, source: str) -> int:
-        """Whether the bearer of a token may read metrics, as a status."""
+        """Return the HTTP status for a client with this token."""
         digest, now = hashlib.sha256(token.encode()).digest(), time.monotonic()
         with self.lock:
             self.allowed = {key: entry for key, entry in self.allowed.items() if now - entry[0] < WITHOUT_API}
@@ -192,7 +192,7 @@ class Relay(ThreadingTCPServer):
         self.certificate = Path(settings["pki"], "kubelet.crt")
         self.key = Path(os.environ.get("CREDENTIALS_DIRECTORY", settings["pki"]), "kubelet.key")
         self.connections = Connections()
-        self.tokens = Tokens(lambda token: ask(settings["api"] + REVIEW, self.trust(), token, QUESTION))
+        self.tokens = Tokens(lambda token: fetch(settings["api"] + REVIEW, self.trust(), token, ACCESS_REVIEW))
         self.load_certificate()
         super().__init__((settings["address"], settings["port"]), Request)
 
@@ -235,21 +235,21 @@ class Relay(ThreadingTCPServer):
         return ssl.create_default_context(cafile=f"{self.settings['pki']}/ca.crt")
 
     def balancer(self, name: str) -> bytes:
-        """HAProxy's samples, each with the balancer's name. It verifies this node, and is shown no token."""
-        status, body = ask(f"{self.settings['balancers'][name]}/metrics", self.balancer_tls)
+        """Return HAProxy's samples, labeled with its host's name. It gets a client certificate, not a token."""
+        status, body = fetch(f"{self.settings['balancers'][name]}/metrics", self.balancer_tls)
         label, up = f'balancer="{name}"'.encode(), status == HTTPStatus.OK
         lines = b"".join(line for line in body.splitlines(keepends=True) if up and SAMPLE.match(line))
-        named = SAMPLE.sub(lambda found: b"%s{%s} " % (found[1], b",".join(filter(None, (label, found[2])))), lines)
+        named = SAMPLE.sub(lambda match: b"%s{%s} " % (match[1], b",".join(filter(None, (label, match[2])))), lines)
         return b"cpkit_balancer_up{%s} %d\n%s" % (label, up, named)
 
-    def answer(self, path: str, token: str) -> tuple[int, bytes]:
+    def metrics(self, path: str, token: str) -> tuple[int, bytes]:
         name = path.removeprefix("/metrics/")
         if name == "balancers":
             with ThreadPoolExecutor(8) as pool:
                 return HTTPStatus.OK, b"".join(pool.map(self.balancer, self.settings["balancers"]))
         if name not in self.settings["sources"]:
-            return HTTPStatus.NOT_FOUND, "".join(f"/metrics/{each}\n" for each in self.settings["sources"]).encode()
-        return ask(f"{self.settings['sources'][name]}/metrics", self.trust(), token)
+            return HTTPStatus.NOT_FOUND, "".join(f"/metrics/{key}\n" for key in self.settings["sources"]).encode()
+        return fetch(f"{self.settings['sources'][name]}/metrics", self.trust(), token)
 
 
 class Head:
@@ -285,7 +285,7 @@ class Request(BaseHTTPRequestHandler):
         if status == HTTPStatus.OK and not relay.connections.admit(self.accepted):
             status = HTTPStatus.SERVICE_UNAVAILABLE
         if status == HTTPStatus.OK:
-            status, body = relay.answer(self.path, token)
+            status, body = relay.metrics(self.path, token)
         else:
             body = f"{HTTPStatus(status).phrase}\n".encode()
         self.send_response_only(status)
@@ -295,7 +295,7 @@ class Request(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_words: Any) -> None:
-        """Nobody fills the journal from outside."""
+        """Log nothing, so that clients cannot flood the journal."""
 
 
 if __name__ == "__main__":

@@ -132,7 +132,8 @@ def assign_addresses(pods: Iterable[Pod], sandboxes: Iterable[tuple[str, int]]) 
     """Give each address to one Pod, so that a reused address does not inherit the previous Pod's permissions."""
     assigned = list(sandboxes)
     addresses, owners = dict(assigned), {address: uid for uid, address in assigned}
-    result, claims = [], dict[int, int]()
+    result: list[Pod] = []
+    claims: dict[int, int] = {}
     for pod in pods:
         address = addresses.get(pod.uid, pod.address)
         if address in owners and owners[address] != pod.uid and not pod.static:

@@ -194,7 +194,7 @@ class Compiler:
                 numbered, named = self._ports(rule.get("ports") or ())
                 for peers in self._peer_sets(namespace, rule.get(field) or ()):
                     servers = targets if direction == "ingress" else peers
-                    ends = (f"ip {own_side}", targets), (f"ip {peer_side}", peers)
+                    ends: Rule = (f"ip {own_side}", targets), (f"ip {peer_side}", peers)
                     ports = [*numbered, *(self._named_ports(servers, *item) for item in named.items())]
                     for matches in [(*ends, port) for port in ports] or [ends]:
                         self.budget.charge(20, ahead=RULE_COST * len(rules))
