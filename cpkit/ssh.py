@@ -1,4 +1,4 @@
-"""Reach nodes with the user's own ssh: commands, files, and ports."""
+"""Run commands, read files, and forward ports on nodes, with the user's own ssh."""
 
 import io
 import os
@@ -39,30 +39,30 @@ T = TypeVar("T")
 N = TypeVar("N", bound="Node | ExternalMember")
 SSH_PORT = 22
 MAX_JUMPS = 8
-CONNECT_TIMEOUT = 10.0  # seconds for a machine to greet
-DIAL_TIMEOUT = 4.0  # seconds, longer than the first two retransmissions of a lost SYN; a busy machine accepts at once
-# -k ignores an earlier password, so that sudo always asks for one or never does. Its messages must not be translated.
+CONNECT_TIMEOUT = 10.0  # seconds for the SSH handshake
+DIAL_TIMEOUT = 4.0  # seconds; longer than two retransmissions of a lost SYN. Even a busy host accepts at once.
+# -k ignores cached credentials, so sudo asks for the password always or never. Its messages must not be translated.
 SUDO = ("env", "LC_ALL=C", "sudo", "-k")
 SUDO_WITHOUT_PASSWORD: tuple[str, ...] = (*SUDO, "-n", "--")
 SUDO_WITH_PASSWORD = (*SUDO, "-S", "-p", "", "--")
-FAILED = 255  # what ssh exits with when the connection fails
+FAILED = 255  # ssh's exit code when the connection fails
 CHUNK = 1 << 20
-LARGEST_OUTPUT = 128 << 20  # bytes; kubectl's list of the 5000 nodes that Kubernetes supports has fewer
-LARGEST_FILES = 16 << 20  # bytes of the keys, certificates and settings that are read at once
-PROBE_TIMEOUT = 2.0  # seconds for an open connection to show that the machine still answers
-SLOWEST_CLIENT = 3600.0  # seconds in which the client of a tunnel may read nothing
-REJECTED_FOR = 10.0  # seconds until the next attempt: sshd locks out who fails more often than every 5 seconds
-PAUSES = (0.5, 1.0, 2.0, 0.0)  # seconds before sshd is asked again that had too many new connections
+LARGEST_OUTPUT = 128 << 20  # bytes; more than kubectl's list of 5,000 nodes, the most that Kubernetes supports
+LARGEST_FILES = 16 << 20  # bytes of keys, certificates, and settings in one read
+PROBE_TIMEOUT = 2.0  # seconds for an open connection to prove that the host is still responding
+SLOWEST_CLIENT = 3600.0  # seconds for which a tunnel's client may read nothing
+REJECTED_FOR = 10.0  # seconds until the next login; sshd penalizes more than one failure every 5 seconds
+PAUSES = (0.5, 1.0, 2.0, 0.0)  # seconds between retries when sshd rate-limits new connections
 DROPPED = re.compile("kex_exchange_identification: .*(closed by remote host|reset by peer)")
 LOCKED_OUT = "Not allowed at this time"  # sshd's penalty for failed logins
 NOT_PASSED_ON = re.compile("Stdio forwarding request failed|stdio forwarding failed")
 REACHED = re.compile("debug1: (Connection established|Executing proxy command)")
 NOISE = re.compile("debug1: |Authenticated to |Pseudo-terminal |@")
-_OPENING: dict[Path, threading.Lock] = {}  # whoever comes first opens the connection that the others share
+_OPENING: dict[Path, threading.Lock] = {}  # the first thread opens the connection that the others share
 _REFUSED: dict[Path, tuple[float, Unreachable]] = {}
 
-BEGIN = "<cpkit begins>"  # written first by every command: the login shell's start files may have printed something
-# Passes a connection on to a port of the node, where sshd forwards none. It ends with the server, or with its channel.
+BEGIN = "<cpkit begins>"  # every command prints this first, to separate it from the output of shell startup files
+# Forwards a connection to a port on the node, even if sshd forbids forwarding. It exits when either side closes.
 RELAY = f"""
 import os, select, socket, sys, threading
 os.write(1, b"{BEGIN}")
@@ -87,11 +87,11 @@ while data := far.recv(1 << 18):
 
 
 class HostKeyUnknown(Unreachable):
-    """The node's host key is in no known_hosts file, so nothing was sent to it."""
+    """The node's host key is not in any known_hosts file. Nothing was sent to the node."""
 
 
 class HostKeyChanged(Unreachable):
-    """The node's host key is not the one in known_hosts, so nothing was sent to it."""
+    """The node's host key differs from the one in known_hosts. Nothing was sent to the node."""
 
 
 class AuthenticationFailed(Unreachable):
@@ -99,22 +99,22 @@ class AuthenticationFailed(Unreachable):
 
 
 class SudoRefused(Unreachable):
-    """The user may not become root on the node, or not with this password."""
+    """The user may not use sudo on the node, or the password is wrong."""
 
 
 class CommandTimeout(Unreachable):
-    """A command did not finish in time, so what it did is unknown."""
+    """A command timed out, so its effect is unknown."""
 
 
 class EndlessOutput(Unreachable):
-    """A command wrote more than anybody needs, so it was cut off."""
+    """A command exceeded its output limit and was killed."""
 
 
 @dataclass(frozen=True)
 class Hop:
-    """An SSH server on the way to a node, or the node itself, as ssh understands its own configuration."""
+    """A node or a jump host, with the settings that ssh resolves for it."""
 
-    name: str  # as ssh is given it
+    name: str  # the destination that is passed to ssh
     options: tuple[str, ...]
     host: str
     port: int
@@ -122,27 +122,27 @@ class Hop:
     key_files: tuple[Path, ...]
     known_hosts: tuple[Path, ...]
     jumps: tuple[str, ...]
-    known_name: str  # what known_hosts calls it
-    control: Path = Path()  # where ssh finds the open connection; cpkit's other processes and Ansible share it
+    known_name: str  # its name in known_hosts
+    control: Path = Path()  # the ControlPath, shared with Ansible and other cpkit processes
 
     def __str__(self) -> str:
         return host_port(self.host, self.port)
 
     def ssh(self, *more: str) -> tuple[str, ...]:
-        """The command line that connects there, with more options; only a command may follow."""
+        """Build the ssh command line, with extra options. Only a remote command may be appended."""
         return ("ssh", *more, *_options(f"ControlPath={self.control}"), *self.options, "--", self.name)
 
 
 @cache
 def shared_options() -> tuple[str, ...]:
-    """The options that Ansible gives to ssh, and cpkit as well."""
+    """Read the ssh options that cpkit shares with Ansible."""
     settings = ConfigParser(interpolation=None)
     settings.read(ansible_root() / "playbooks" / "ansible.cfg", encoding="utf-8")
     return tuple(shlex.split(settings["ssh_connection"]["ssh_args"]))
 
 
 def route(target: "SshTarget") -> tuple[Hop, ...]:
-    """The SSH servers to connect to in turn, as ssh understands its configuration; the node is the last."""
+    """List the jump hosts in order, followed by the node itself."""
     words = target.options
     file = words[(at := words.index("-F")) : at + 2] if "-F" in words else ()
     node = _look_up(target.host, (*shared_options(), *_options(*_own(target)), *words))
@@ -150,7 +150,7 @@ def route(target: "SshTarget") -> tuple[Hop, ...]:
     jumps = node.jumps
     while jumps:
         if len(names := (*jumps, *names)) > MAX_JUMPS:
-            raise UsageError(f"ProxyJump leads through more than {MAX_JUMPS} hosts; does {names[0]} lead to itself?")
+            raise UsageError(f"ProxyJump has more than {MAX_JUMPS} hops; check {names[0]} for a loop")
         # Only the first host of a chain may have jump hosts of its own.
         host, own = _destination(names[0])
         jumps = _look_up(host, (*own, *file)).jumps
@@ -163,28 +163,28 @@ def route(target: "SshTarget") -> tuple[Hop, ...]:
 
 
 def _with_control(hop: Hop) -> Hop:
-    """Give a connection its place: another one as soon as its options, its keys or known_hosts change."""
+    """Assign a ControlPath that changes whenever the options, the keys, or known_hosts change."""
     files = [(path, path.stat().st_mtime_ns) for path in (*hop.key_files, *hop.known_hosts) if path.is_file()]
     name = sha256(repr((hop.options, hop.name, files)).encode()).hexdigest()[:16]
     return replace(hop, control=_home() / ".ansible" / "cp" / name)
 
 
 def _destination(jump: str) -> tuple[str, tuple[str, ...]]:
-    """A jump host's name, and the options for the rest of [user@]host[:port]."""
-    user, _, place = jump.rpartition("@")
-    host, port = (found[1], found[2]) if (found := re.fullmatch(r"(.+):(\d+)", place)) else (place, "")
+    """Split [user@]host[:port] into the host and ssh options for the rest."""
+    user, _, address = jump.rpartition("@")
+    host, port = (match[1], match[2]) if (match := re.fullmatch(r"(.+):(\d+)", address)) else (address, "")
     settings = [f"User={user}"] if user else []
     settings += [f"Port={port}"] if port else []
     return host.strip("[]"), _options(*settings)
 
 
 def _own(target: "SshTarget") -> Iterator[str]:
-    """What an inventory says in variables of their own."""
+    """Yield the ssh settings that have their own inventory variables."""
     if target.port != SSH_PORT:
         yield f"Port={target.port}"
     if target.user:
         yield f"User={target.user}"
-    if target.key_file:  # without the first, the agent's other keys go before it, and sshd accepts few attempts
+    if target.key_file:  # otherwise ssh-agent's keys are tried first, and sshd allows only a few attempts
         yield "IdentitiesOnly=yes"
         yield f'IdentityFile="{target.key_file}"'
     if target.proxy_jump:
@@ -196,7 +196,7 @@ def _options(*settings: str) -> tuple[str, ...]:
 
 
 def _through(hops: Sequence[Hop]) -> tuple[str, ...]:
-    """The option of ssh to go through these servers, of which the last one is reached through the others."""
+    """Build the ProxyCommand option that connects through these jump hosts."""
     if not hops:
         return ()
     program, *words = hops[-1].ssh()
@@ -212,22 +212,22 @@ def _look_up(name: str, options: tuple[str, ...]) -> Hop:
     except FileNotFoundError as error:
         raise CpkitError("ssh is not installed", hint="On Debian or Ubuntu: apt-get install openssh-client") from error
     if done.returncode:
-        raise UsageError(f"ssh cannot be used for {name}: {' '.join(done.stderr.split())}")
-    found: dict[str, list[str]] = {}
+        raise UsageError(f"invalid SSH configuration for {name}: {' '.join(done.stderr.split())}")
+    settings: dict[str, list[str]] = {}
     for line in done.stdout.splitlines():
         key, _, value = line.partition(" ")
-        found.setdefault(key, []).append(value)
-    jumps = found.get("proxyjump", ["none"])[0]
-    host, port = found["hostname"][0], int(found["port"][0])
+        settings.setdefault(key, []).append(value)
+    jumps = settings.get("proxyjump", ["none"])[0]
+    host, port = settings["hostname"][0], int(settings["port"][0])
     return Hop(
         name,
         options,
         host=host,
         port=port,
-        user=found["user"][0],
-        key_files=_paths(found.get("identityfile", ())),
-        known_hosts=_paths(re.split(r"\s+(?=[/~])", found["userknownhostsfile"][0])),
-        known_name=found.get("hostkeyalias", [host if port == SSH_PORT else f"[{host}]:{port}"])[0],
+        user=settings["user"][0],
+        key_files=_paths(settings.get("identityfile", ())),
+        known_hosts=_paths(re.split(r"\s+(?=[/~])", settings["userknownhostsfile"][0])),
+        known_name=settings.get("hostkeyalias", [host if port == SSH_PORT else f"[{host}]:{port}"])[0],
         jumps=() if jumps == "none" else tuple(jumps.split(",")),
     )
 
@@ -237,28 +237,28 @@ def _paths(texts: Iterable[str]) -> tuple[Path, ...]:
 
 
 def _home() -> Path:
-    """The home directory that ssh goes by, whatever HOME is."""
+    """Return the home directory that ssh uses, which ignores HOME."""
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
 def ansible_variables(target: "SshTarget") -> dict[str, str | bool]:
-    """What has Ansible call ssh and sudo as cpkit does."""
+    """Return the variables that make Ansible call ssh and sudo the same way as cpkit."""
     last = route(target)[-1]
     last.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     words = shlex.join([*last.ssh()[1:-2], *_options(f"ConnectTimeout={CONNECT_TIMEOUT:.0f}")])
-    # Ansible needs no sudo for root, which it has to know by name.
+    # Ansible skips sudo for root only if it knows the user's name.
     own = {"ansible_ssh_args": words, "ansible_become_method": "cpkit_sudo", "ansible_user": last.user}
-    # Without pipelining, Ansible copies each module to the node's disk with its arguments, and so with keys.
+    # Without pipelining, Ansible writes each module to the node's disk with its arguments, which can include keys.
     pipelining = {"ansible_pipelining": True, "ansible_ssh_pipelining": True}
     return {**own, **pipelining, "ansible_ssh_common_args": "", "ansible_ssh_extra_args": ""}
 
 
 def connect(node: "Node", *, timeout: float = CONNECT_TIMEOUT) -> "Connection":
-    """Connect to a node; it has this time for the whole greeting, and so has each of its jump hosts."""
+    """Connect to a node. The timeout applies separately to the node and to each jump host."""
     try:
         *jumps, last = route(node.ssh)
         for hop in jumps:
-            _share(hop, timeout, "-O", "check")  # it may run no commands
+            _share(hop, timeout, "-O", "check")  # a jump host may not allow commands
         _share(last, timeout, command=("true",))
     except CpkitError as error:
         error.node = node.name
@@ -267,18 +267,18 @@ def connect(node: "Node", *, timeout: float = CONNECT_TIMEOUT) -> "Connection":
 
 
 def _share(hop: Hop, timeout: float, *probe: str, command: Sequence[str] = ()) -> None:
-    """Use the open connection to a server, or open it: sshd and firewalls refuse many new ones."""
+    """Reuse or open the shared connection to a host, because sshd and firewalls rate-limit new connections."""
     asked = time.monotonic()
     with _OPENING.setdefault(hop.control, threading.Lock()):
         if hop.control in _REFUSED:
             since, refusal = _REFUSED[hop.control]
             pause = REJECTED_FOR if isinstance(refusal, AuthenticationFailed) else 0
-            if asked < since + pause:  # also without a pause, if it was refused while this one waited
+            if asked < since + pause:  # even without a pause, if it failed while this thread was waiting
                 raise copy(refusal)
         if hop.control.exists():
             if not _call(hop, *probe, command=command):
                 return
-            _call(hop, "-O", "stop")  # what others have begun over it may end
+            _call(hop, "-O", "stop")  # lets the sessions of other processes finish
         hop.control.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             _open(hop, timeout)
@@ -288,7 +288,7 @@ def _share(hop: Hop, timeout: float, *probe: str, command: Sequence[str] = ()) -
 
 
 def _call(hop: Hop, *options: str, command: Sequence[str] = ()) -> int:
-    """Call ssh for an open connection; never for a new one."""
+    """Run ssh over the shared connection, without ever opening a new one."""
     argv = (*hop.ssh("-T", *options, *_options("ControlMaster=no", "ProxyCommand=false")), *command)
     null = subprocess.DEVNULL
     process = subprocess.Popen(argv, stdin=null, stdout=null, stderr=null, start_new_session=True)
@@ -302,7 +302,7 @@ def _call(hop: Hop, *options: str, command: Sequence[str] = ()) -> int:
 
 
 def _open(hop: Hop, timeout: float) -> None:
-    """Have ssh connect and go to the background, where other calls of it find the connection."""
+    """Open the shared connection, which ssh keeps in the background."""
     for pause in PAUSES:
         code, log = _greet(hop, timeout)
         if not code:
@@ -317,14 +317,14 @@ def _greet(hop: Hop, timeout: float) -> tuple[int, str]:
     with TemporaryFile() as log:
 
         def text() -> str:
-            return os.pread(log.fileno(), CHUNK, 0).decode(errors="replace").replace("\r", "")  # ssh goes on writing
+            return os.pread(log.fileno(), CHUNK, 0).decode(errors="replace").replace("\r", "")  # ssh is still writing
 
         process = subprocess.Popen(
             hop.ssh("-v", "-N"),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,
-            start_new_session=True,  # Ctrl-C is for cpkit alone
+            start_new_session=True,  # only cpkit handles Ctrl-C
         )
         try:
             for limit in (min(timeout, DIAL_TIMEOUT), timeout - DIAL_TIMEOUT):
@@ -332,7 +332,7 @@ def _greet(hop: Hop, timeout: float) -> tuple[int, str]:
                     return process.wait(max(0.0, limit)), text()
                 if not REACHED.search(text()):
                     break
-            return FAILED, f"{text()}\n{'no answer' if REACHED.search(text()) else 'timed out'}"
+            return FAILED, f"{text()}\n{'no response from sshd' if REACHED.search(text()) else 'timed out'}"
         finally:
             if process.poll() is None:
                 process.kill()
@@ -340,45 +340,45 @@ def _greet(hop: Hop, timeout: float) -> tuple[int, str]:
 
 
 def _refusal(hop: Hop, log: str) -> Unreachable:
-    """Say in cpkit's words why ssh did not connect."""
-    said = [line for line in log.splitlines() if line.strip() and not NOISE.match(line)]
-    key = found[1] if (found := re.search("Server host key: (.+)", log)) else "none"
+    """Turn ssh's log of a failed connection into an error with a hint."""
+    messages = [line for line in log.splitlines() if line.strip() and not NOISE.match(line)]
+    key = match[1] if (match := re.search("Server host key: (.+)", log)) else "none"
     if "is marked as revoked" in log:
         return HostKeyChanged(f"the host key of {hop} is marked as revoked in known_hosts: {key}")
     if "IDENTIFICATION HAS CHANGED" in log:
-        # As ssh says it, which knows the file.
-        said_so = re.search(r"""ssh-keygen -f ["'](.+)["'] -R ["'](.+)["']""", log)
-        file, name = said_so.groups() if said_so else (str(hop.known_hosts[0]), hop.known_name)
+        # Prefer ssh's own suggestion, which names the right file.
+        suggestion = re.search(r"""ssh-keygen -f ["'](.+)["'] -R ["'](.+)["']""", log)
+        file, name = suggestion.groups() if suggestion else (str(hop.known_hosts[0]), hop.known_name)
         return HostKeyChanged(
             f"the host key of {hop} has changed: {key}",
-            hint="Somebody may intercept the connection. If the machine was reinstalled, remove the old key: "
+            hint="The connection may be intercepted. If the host was reinstalled, remove the old key: "
             f"ssh-keygen -R '{name}' -f {shlex.quote(file)}",
         )
     if "Host key verification failed" in log:
         add = f"add it: ssh-keyscan -p {hop.port} {hop.host} >> {shlex.quote(str(hop.known_hosts[0]))}"
         if hop.known_hosts[0] == Path("/dev/null"):
             add = (
-                "have ssh keep it in a file, as ~/.ssh/config has UserKnownHostsFile /dev/null: "
+                "override UserKnownHostsFile /dev/null from ~/.ssh/config in the inventory: "
                 "ansible_ssh_common_args: -o UserKnownHostsFile=~/.ssh/known_hosts"
             )
         return HostKeyUnknown(
             f"the host key of {hop} is not in known_hosts: {key}",
-            hint=f"Compare it with `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the machine, then {add}",
+            hint=f"Compare it with `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the host, then {add}",
         )
     if "Permission denied (" in log or "Too many authentication failures" in log:
         return AuthenticationFailed(
             f"{hop} rejected SSH user {hop.user} (keys tried: {', '.join(_tried(hop, log)) or 'none found'})",
-            hint="Authorize one with ssh-copy-id, load an encrypted one with ssh-add, or set "
+            hint="Authorize a key with ssh-copy-id, load an encrypted key with ssh-add, or set "
             "ansible_ssh_private_key_file.",
         )
-    reason = next((line for line in reversed(said) if "UNKNOWN port" not in line), "no reason given")
-    hint = "Is the machine up, is sshd running, and are ansible_host and ansible_port right?"
+    reason = next((line for line in reversed(messages) if "UNKNOWN port" not in line), "no reason given")
+    hint = "Check that the host is up, sshd is running, and ansible_host and ansible_port are correct."
     if NOT_PASSED_ON.search(log):
-        reason = "the jump host does not connect to it"
+        reason = "the jump host cannot forward the connection"
         hint = f"{hint} On the jump host, sshd needs AllowTcpForwarding yes."
     if LOCKED_OUT in log:
-        reason = "it has locked this address out, as logins from here have failed"
-        hint = "Wait some minutes. How long it lasts: PerSourcePenalties in the machine's sshd_config."
+        reason = "sshd is blocking this address after failed logins"
+        hint = "Wait a few minutes. PerSourcePenalties in the host's sshd_config sets the duration."
     return Unreachable(f"SSH to {hop} failed: {reason}", hint=hint)
 
 
@@ -386,9 +386,9 @@ def _tried(hop: Hop, log: str) -> Iterator[str]:
     unusable = dict(re.findall('Load key "(.+)": (.+)', log))
     accepted = re.findall(r"Server accepts key: (.+?) \S+ SHA256:", log)
     for name in re.findall(r"Offering public key: (.+?) \S+ SHA256:", log):
-        wrong = unusable.pop(name, "accepted, but encrypted with a password" if name in accepted else "")
-        yield f"{name}: {wrong}" if wrong else name
-    yield from (f"{name}: {wrong}" for name, wrong in unusable.items())
+        problem = unusable.pop(name, "accepted, but protected by a passphrase" if name in accepted else "")
+        yield f"{name}: {problem}" if problem else name
+    yield from (f"{name}: {problem}" for name, problem in unusable.items())
     yield from (
         f"{path}: No such file"
         for path in hop.key_files
@@ -406,12 +406,12 @@ class Completed:
 
     @property
     def last_error(self) -> str:
-        """The last line the command wrote to stderr."""
+        """The last line that the command wrote to stderr."""
         return (self.stderr.decode(errors="replace").strip() or f"exit code {self.rc}").splitlines()[-1].strip()
 
 
 class Connection:
-    """An open SSH connection; safe to use from several threads."""
+    """An open SSH connection. It is thread-safe."""
 
     def __init__(self, node: "Node", hop: Hop) -> None:
         self.node, self.user, self._hop = node, hop.user, hop
@@ -427,17 +427,17 @@ class Connection:
         self.close()
 
     def close(self) -> None:
-        """End everything that runs over the connection; ssh closes it when nobody has used it for a minute."""
+        """Kill the commands that use this connection. ssh closes it after a minute of inactivity."""
         for process in [*self._running]:
             process.kill()
 
     def known_as(self, name: str) -> list[str]:
-        """The lines of known_hosts that this machine trusts the node by, for another name of it."""
+        """Return the node's known_hosts entries, rewritten for another host name."""
         hop, lines = self._hop, []
         for path in hop.known_hosts:
             argv = ("ssh-keygen", "-F", hop.known_name, "-f", str(path))
-            found = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()
-            lines += [re.sub(r"^(@\S+ )?\S+", rf"\g<1>{name}", line) for line in found if not line.startswith("#")]
+            entries = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()
+            lines += [re.sub(r"^(@\S+ )?\S+", rf"\g<1>{name}", line) for line in entries if not line.startswith("#")]
         return lines
 
     def run(
@@ -449,18 +449,17 @@ class Connection:
         timeout: float,
         limit: int = LARGEST_OUTPUT,
     ) -> Completed:
-        """Run a command and wait for its end, whatever its exit code.
+        """Run a command and return its result, whatever the exit code.
 
-        One that does not finish in time raises CommandTimeout, and one that writes more bytes than the limit
-        EndlessOutput.
+        Raises CommandTimeout after `timeout` seconds, and EndlessOutput after `limit` bytes of output.
         """
         become, password = self._as_root(timeout) if sudo else ((), b"")
-        given = chain([password], [stdin] if isinstance(stdin, bytes) else stdin)
-        return self._execute(argv, become, given, timeout, limit)
+        chunks = chain([password], [stdin] if isinstance(stdin, bytes) else stdin)
+        return self._execute(argv, become, chunks, timeout, limit)
 
     @contextmanager
     def sftp(self, *, timeout: float) -> "Iterator[SFTPClient]":
-        """Open the node's files; every answer must come within the timeout."""
+        """Open an SFTP session. The timeout applies to each response."""
         from paramiko import SFTPClient, SSHException
 
         near, far = socket.socketpair()
@@ -474,13 +473,13 @@ class Connection:
             try:
                 yield client
             finally:
-                with suppress(OSError):  # the connection may be gone
+                with suppress(OSError):  # the connection may already be closed
                     near.shutdown(socket.SHUT_RDWR)
                 process.kill()
 
     @contextmanager
     def tunnel(self, port: int, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]:
-        """Have a local (host, port) lead to a port as the node sees it, whether or not its sshd forwards any."""
+        """Forward a local (host, port) to an address as seen from the node, even if sshd forbids forwarding."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             threading.Thread(target=self._accept, args=(listener, (host, str(port))), daemon=True).start()
             try:
@@ -495,9 +494,9 @@ class Connection:
                 threading.Thread(target=self._relay, args=(near, target), daemon=True).start()
 
     def _relay(self, near: socket.socket, target: tuple[str, str]) -> None:
-        # When nothing listens over there, or SSH is gone, the client just sees its connection closed.
+        # If nothing listens on the target or SSH fails, the client sees its connection closed.
         relay = shlex.join(["python3", "-ISc", RELAY, *target])
-        # ssh makes its input non-blocking, which is this same socket: only with a time-out does Python wait for room.
+        # ssh makes its stdin, this socket, non-blocking. Python then waits for buffer space only if it has a timeout.
         near.settimeout(SLOWEST_CLIENT)
         with near, self._start(relay, stdin=near, stdout=subprocess.PIPE) as process, suppress(OSError):
             pipe = cast("IO[bytes]", process.stdout).fileno()
@@ -510,7 +509,7 @@ class Connection:
 
     @contextmanager
     def _start(self, command: str, *options: str, **streams: Any) -> Iterator[subprocess.Popen[bytes]]:
-        """Run a command over the connection; when sshd allows no more sessions on it, ssh opens another."""
+        """Start a command. If sshd's MaxSessions is reached, ssh opens another connection."""
         argv = (*self._hop.ssh("-T", *options, *_options("ControlMaster=no", "LogLevel=ERROR")), command)
         streams = {"stderr": subprocess.DEVNULL} | streams
         with subprocess.Popen(argv, start_new_session=True, **streams) as process:
@@ -559,41 +558,43 @@ class Connection:
     ) -> Completed:
         begin = f"printf '{BEGIN}'; printf '{BEGIN}' >&2"
         script = f"{begin}; {shlex.join(argv)}; rc=$?; test $rc != {FAILED} || rc=254; exit $rc"
-        what = shlex.join(argv)[:200]
+        command = shlex.join(argv)[:200]
         errors: list[Exception] = []
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         with self._start(shlex.join([*become, "sh", "-c", script]), **pipes) as process:
-            # Not from a pool: when a machine hangs, so does this thread, and must hold up nothing.
+            # A daemon thread, not a pool, because it hangs with the host and must not block the exit.
             feeder = threading.Thread(target=_feed, args=(process.stdin, stdin, errors), daemon=True)
             feeder.start()
-            most = limit + len(BEGIN)
-            outputs = [_Output(cast("IO[bytes]", pipe), most, process) for pipe in (process.stdout, process.stderr)]
+            output_limit = limit + len(BEGIN)
+            outputs = [
+                _Output(cast("IO[bytes]", pipe), output_limit, process) for pipe in (process.stdout, process.stderr)
+            ]
             process.stdin = process.stdout = process.stderr = None  # each thread closes its own
             end = time.monotonic() + timeout
             outputs[0].join(timeout)  # wakes up immediately, whereas wait() polls up to 50 ms apart
             try:
                 process.wait(max(0.0, end - time.monotonic()))
             except subprocess.TimeoutExpired as error:
-                hint = "The machine is overloaded or frozen, or the command waits for something."
-                text = f"`{what}` did not finish within {timeout:g} s"
-                raise CommandTimeout(text, hint=hint, node=self.node.name) from error
+                hint = "The host is overloaded or frozen, or the command is blocked."
+                message = f"`{command}` did not finish within {timeout:g} s"
+                raise CommandTimeout(message, hint=hint, node=self.node.name) from error
             for thread in (*outputs, feeder):
                 thread.join()
         if any(output.endless for output in outputs):
-            hint = "It was cut off, and nothing of it was used. Run it on the node to see what it writes."
-            raise EndlessOutput(f"`{what}` wrote more than {limit >> 20} MiB", hint=hint, node=self.node.name)
+            hint = "The output was discarded. Run the command on the node to see what it prints."
+            raise EndlessOutput(f"`{command}` wrote more than {limit >> 20} MiB", hint=hint, node=self.node.name)
         if errors:
             raise errors[0]
         done = Completed(process.returncode, *(bytes(output.data).split(BEGIN.encode(), 1)[-1] for output in outputs))
         if done.rc == FAILED or done.rc < 0:
-            raise Unreachable(f"SSH failed while running `{what}`: {done.last_error}", node=self.node.name)
+            raise Unreachable(f"SSH failed while running `{command}`: {done.last_error}", node=self.node.name)
         if become and done.rc and BEGIN.encode() not in outputs[0].data:  # the command never started
             raise self._sudo_refused(done.last_error)
         return done
 
 
 class _Output(threading.Thread):
-    """Reads what a command writes, and ends it when that is too much."""
+    """Reads a command's output, and kills the command if it exceeds the limit."""
 
     def __init__(self, pipe: IO[bytes], limit: int, process: subprocess.Popen[bytes]) -> None:
         super().__init__(daemon=True)
@@ -602,7 +603,6 @@ class _Output(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """Read to the end, or to the limit."""
         with self._pipe:
             while not self.endless and (data := os.read(self._pipe.fileno(), CHUNK)):
                 self.data += data
@@ -626,7 +626,7 @@ def _watched(stdin: Iterable[bytes], errors: list[Exception]) -> Iterator[bytes]
 
 
 class _Stream:
-    """A socket that paramiko takes for one of its channels; for a plain socket it waits without end."""
+    """Presents a socket to paramiko as a channel. With a plain socket, paramiko would ignore the timeout."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.recv, self.send, self.close, self.settimeout = sock.recv, sock.send, sock.close, sock.settimeout
@@ -635,23 +635,23 @@ class _Stream:
 
 
 def fan_out(nodes: Sequence[N], work: Callable[[N], T], *, deadline: float) -> dict[str, T | CpkitError]:
-    """Do the same for all nodes at once; return each node's result or error, at the latest after `deadline` seconds."""
+    """Run `work` for all nodes concurrently, and return each node's result or error within `deadline` seconds."""
     results: SimpleQueue[tuple[str, T | CpkitError]] = SimpleQueue()
     for node in nodes:
-        # Daemons, not a pool: a thread that hangs must hold up neither the others nor the exit.
+        # Daemon threads, not a pool, so that a hung node blocks neither the others nor the exit.
         threading.Thread(target=lambda node=node: results.put((node.name, _attempt(work, node))), daemon=True).start()
     end = time.monotonic() + deadline
-    found: dict[str, T | CpkitError] = {}
+    finished: dict[str, T | CpkitError] = {}
     with suppress(Empty):
-        while len(found) < len(nodes):
+        while len(finished) < len(nodes):
             name, result = results.get(timeout=max(0.0, end - time.monotonic()))
-            found[name] = result
-    late = {node.name: Unreachable(f"no result within {deadline:g} s", node=node.name) for node in nodes}
-    return {name: found.get(name, error) for name, error in late.items()}
+            finished[name] = result
+    late = {node.name: Unreachable(f"timed out after {deadline:g} s", node=node.name) for node in nodes}
+    return {name: finished.get(name, error) for name, error in late.items()}
 
 
 def first_answer(nodes: Sequence[N], work: Callable[[N], T]) -> T:
-    """Ask one node after the other for what each could say; if none answers, raise the first one's error."""
+    """Return the result from the first node where `work` succeeds. If all fail, raise the first error."""
     errors = []
     for node in nodes:
         try:
@@ -674,7 +674,7 @@ def _attempt(work: Callable[[N], T], node: N) -> T | CpkitError:
 
 
 def read_files(connection: Connection, paths: Sequence[str], *, timeout: float) -> dict[str, bytes]:
-    """Read several files of root in one command."""
+    """Read several files as root, with one command."""
     relative = [path.lstrip("/") for path in paths]
     argv = ["tar", "--create", "--file=-", "--dereference", "--directory=/", "--", *relative]
     done = connection.run(argv, sudo=True, timeout=timeout, limit=LARGEST_FILES)

@@ -1,4 +1,4 @@
-"""Make Ed25519 keys for SSH."""
+"""Generate Ed25519 keys for SSH."""
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import (
@@ -15,6 +15,6 @@ def new_ssh_key() -> str:
 
 
 def public_ssh_key(key: str) -> str:
-    """The public half of a private key, as a line of authorized_keys."""
+    """Return a private key's public key, in the format of authorized_keys."""
     public = load_ssh_private_key(key.encode(), password=None).public_key()
     return public.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()

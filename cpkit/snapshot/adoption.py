@@ -1,4 +1,4 @@
-"""Read a running cluster that cpkit has not made: its machines, its Nodes, and etcd's members."""
+"""Read a running cluster that cpkit did not install: its hosts, Node objects, and etcd members."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -26,58 +26,60 @@ CALL_TIMEOUT = 5.0
 
 @dataclass(frozen=True)
 class Process:
-    """A program of Kubernetes that runs on a machine."""
+    """A running Kubernetes component."""
 
     pid: int
     arguments: tuple[str, ...]
-    settings: Mapping[str, str] = field(default_factory=dict)  # of etcd, from its environment
-    proxies: tuple[str, ...] = ()  # names of the variables that it has for a proxy
+    settings: Mapping[str, str] = field(default_factory=dict)  # etcd's environment variables
+    proxies: tuple[str, ...] = ()  # names of the proxy variables in its environment
     pod: bool = False  # whether a kubelet started it
 
     @cached_property
     def flags(self) -> dict[str, tuple[str, ...]]:
-        """Each flag's values, as most may be given several times; those of etcd's environment come second."""
-        found: dict[str, tuple[str, ...]] = {}
+        """The values of each flag, since most can be repeated. Flags take precedence over etcd's environment."""
+        flags: dict[str, tuple[str, ...]] = {}
         for argument in self.arguments:
             name, equals, value = argument.lstrip("-").partition("=")
-            found[name] = (*found.get(name, ()), value if equals else "true")
-        named = {name.removeprefix("ETCD_").lower().replace("_", "-"): value for name, value in self.settings.items()}
-        return {name: (value,) for name, value in named.items()} | found
+            flags[name] = (*flags.get(name, ()), value if equals else "true")
+        environment = {
+            name.removeprefix("ETCD_").lower().replace("_", "-"): value for name, value in self.settings.items()
+        }
+        return {name: (value,) for name, value in environment.items()} | flags
 
     def flag(self, name: str, default: str = "") -> str:
-        """A flag's value; the last counts where only one does."""
+        """Return a flag's last value, which is the one that takes effect."""
         return self.flags.get(name, (default,))[-1]
 
 
 @dataclass(frozen=True)
 class FoundNode:
-    """A Node as the API has it."""
+    """A Node object."""
 
     name: str
-    addresses: tuple[str, ...]  # inside the cluster
+    addresses: tuple[str, ...]  # of type InternalIP
     control_plane: bool
     system: str = "linux"
 
     @property
     def address(self) -> str:
-        """The one by which it goes; with two families, the first."""
+        """The node's primary address, which is the first one in a dual-stack cluster."""
         return next(iter(self.addresses), "")
 
 
 @dataclass(frozen=True)
 class FoundCluster:
-    """What the API says of the whole cluster."""
+    """Cluster-wide facts from the API."""
 
     nodes: tuple[FoundNode, ...]
     kubeadm: str = ""  # its ClusterConfiguration
-    kube_proxy: str = ""  # its configuration; empty if kubeadm has installed none
-    dns: str = ""  # the address of its Service
+    kube_proxy: str = ""  # its configuration; empty if kubeadm did not install it
+    dns: str = ""  # the DNS Service's cluster IP
     managers: tuple[str, ...] = ()  # workloads that drain, restart or upgrade nodes
 
 
 @dataclass(frozen=True)
 class Member:
-    """A node's etcd member, and the members that it knows."""
+    """A node's etcd member, and its view of the member list."""
 
     cluster: str = ""
     version: str = ""
@@ -87,19 +89,19 @@ class Member:
 
 @dataclass(frozen=True)
 class Machine:
-    """How Kubernetes runs on a machine, as kubeadm.py reads it."""
+    """How Kubernetes runs on a host, as the agent's `read_installation` reports it."""
 
-    tool: str  # that runs it in one program, as k3s does
+    tool: str  # an all-in-one distribution such as k3s, if there is one
     installed_by_cpkit: bool
-    host_etcd: bool  # whether there are settings of an etcd that kubespray has installed as a service
+    host_etcd: bool  # whether Kubespray's etcd service is configured
     processes: Mapping[str, tuple[Process, ...]]
     kubelet: str  # its configuration
-    endpoint: str  # in the administrator's kubeconfig
+    endpoint: str  # the server in admin.conf
     authority: str  # PEM
     certificate: str  # of the API server
-    pki: str = PKI  # where that folder really is
+    pki: str = PKI  # with symlinks resolved
     missing_keys: tuple[str, ...] = ()
-    renewers: tuple[str, ...] = ()  # files by which something else has kubeadm renew certificates
+    renewers: tuple[str, ...] = ()  # units, cron jobs, and scripts that run `kubeadm certs renew`
     audit_policy: str = ""
     version: str = ""
     api_error: str = ""
@@ -107,39 +109,39 @@ class Machine:
     config: KubeadmConfig | None = None
     data_dir: str = ""  # etcd's, on the host, if it runs as a static Pod
     duplicate_manifests: tuple[str, ...] = ()
-    difference: Difference = Difference(error="not asked")  # noqa: RUF009 - frozen
-    member: Member = Member(error="not asked")
+    difference: Difference = Difference(error="not queried")  # noqa: RUF009 - frozen
+    member: Member = Member(error="not queried")
 
     def process(self, name: str) -> Process | None:
-        """The one that serves the cluster; of several etcds, the one that the API server uses."""
+        """Return a component's process. If several etcds run, return the one that the API server uses."""
         running = self.processes.get(name, ())
         if name == "etcd" and (server := self.process("kube-apiserver")):
             ports = set(re.findall(r":(\d+)", server.flag("etcd-servers")))
             running = tuple(
-                each for each in running if ports & set(re.findall(r":(\d+)", each.flag("listen-client-urls")))
+                etcd for etcd in running if ports & set(re.findall(r":(\d+)", etcd.flag("listen-client-urls")))
             )
         return running[0] if running else None
 
     @property
     def etcd_servers(self) -> list[str]:
-        """The URLs that its API server uses."""
+        """The etcd URLs that the API server uses."""
         server = self.process("kube-apiserver")
         return server.flag("etcd-servers").split(",") if server else []
 
     @property
     def layout(self) -> Layout:
-        """The layout that the node belongs to. Kubespray shows by its etcd service or its certificate directory."""
+        """The node's layout. Kubespray is recognized by its etcd service or its certificate directory."""
         return KUBESPRAY if self.host_etcd or self.pki == KUBESPRAY.pki_directory else KUBEADM
 
     @property
     def address(self) -> str:
-        """Where its API server says that the other nodes reach it."""
+        """The API server's advertise address."""
         server = self.process("kube-apiserver")
         return server.flag("advertise-address") if server else ""
 
 
 def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
-    """Read one machine, and with `whole` what its API server says of the cluster."""
+    """Read one host. With `whole`, also read cluster-wide facts from its API server."""
     with connect(node) as connection:
         machine = run_agent(connection, partial(read_installation, whole=whole), Machine, timeout=READ_TIMEOUT)
         if machine.config:
@@ -153,15 +155,15 @@ def read_control_plane_node(node: Node, *, whole: bool = False) -> Machine:
             )
     etcd = machine.process("etcd")
     external = [ExternalMember(url, url, (node,)) for url in machine.etcd_servers if is_member_url(url)]
-    ways: Sequence[Node | ExternalMember] = [node] if etcd and (etcd.pod or machine.host_etcd) else external
+    candidates: Sequence[Node | ExternalMember] = [node] if etcd and (etcd.pod or machine.host_etcd) else external
     try:
-        return replace(machine, member=first_answer(ways, _read_member)) if ways else machine
+        return replace(machine, member=first_answer(candidates, _read_member)) if candidates else machine
     except CpkitError as error:
         return replace(machine, member=Member(error=error.message))
 
 
 def read_kubeadm_config(nodes: Sequence[Node]) -> KubeadmConfig:
-    """Read kubeadm's ConfigMaps through the first of these control-plane nodes whose API server answers."""
+    """Read kubeadm's ConfigMaps through the first of these control-plane nodes whose API server responds."""
 
     def read(node: Node) -> KubeadmConfig:
         with connect(node) as connection:
@@ -181,12 +183,12 @@ def _read_member(member: Node | ExternalMember) -> Member:
 
 
 def read_control_plane(nodes: Sequence[Node]) -> dict[str, Machine]:
-    """Read several machines at once; raise the error of the first that cannot be read."""
-    found = fan_out(nodes, read_control_plane_node, deadline=READ_TIMEOUT + 5)
-    for result in found.values():
+    """Read several hosts concurrently. If any cannot be read, raise the first error."""
+    results = fan_out(nodes, read_control_plane_node, deadline=READ_TIMEOUT + 5)
+    for result in results.values():
         if isinstance(result, CpkitError):
             raise result
-    return {name: result for name, result in found.items() if isinstance(result, Machine)}
+    return {name: result for name, result in results.items() if isinstance(result, Machine)}
 
 
 @dataclass(frozen=True)
@@ -199,18 +201,18 @@ class Undone:
 
 
 def undone_by_upgrade(machines: Mapping[str, Machine]) -> tuple[Undone, ...]:
-    """The changes that kubeadm's next upgrade would make, with all nodes that have the same."""
+    """List the changes that kubeadm's next upgrade would make, each with the nodes that it affects."""
     return undone_in({name: machine.difference for name, machine in machines.items()})
 
 
 def undone_in(differences: Mapping[str, Difference]) -> tuple[Undone, ...]:
-    """Split the differences of nodes by file, and group the nodes that have the same."""
-    found: dict[tuple[str, str], list[str]] = {}
+    """Split the nodes' differences by file, and group nodes with identical differences."""
+    nodes: dict[tuple[str, str], list[str]] = {}
     for name, difference in differences.items():
         _, *parts = re.split(r"^--- (/\S+)\n\+{3} .*\n", difference.text, flags=re.MULTILINE)
         for path, changes in zip(parts[::2], parts[1::2], strict=True):
-            found.setdefault((path, changes), []).append(name)
+            nodes.setdefault((path, changes), []).append(name)
     return tuple(
         Undone(path, tuple(names), tuple(line for line in changes.splitlines() if line.startswith(("-", "+"))))
-        for (path, changes), names in found.items()
+        for (path, changes), names in nodes.items()
     )

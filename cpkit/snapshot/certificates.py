@@ -11,12 +11,12 @@ from cpkit.pki.certificates import is_issued_by, profile_of, sans_of
 from cpkit.snapshot.model import Certificate, Pem
 
 MOST_CERTIFICATES = 500  # per node, which normally has about 30; each is checked against every CA
-EMBEDDED = "#certificate-authority"  # ends the path of a CA that a kubeconfig embeds
+EMBEDDED = "#certificate-authority"  # the path suffix of a CA that is embedded in a kubeconfig
 Authorities = Mapping[str, list[x509.Certificate]]
 
 
 def parse_certificates(pems: Iterable[Pem]) -> tuple[Certificate, ...]:
-    """Parse the certificates of a node; a bundle of CAs counts as several, an unreadable file as one with an error."""
+    """Parse a node's certificates. Each CA in a bundle is one entry, and so is an invalid file, with an error."""
     loaded: dict[str, list[x509.Certificate]] = {}
     broken: dict[str, str] = {}
     files = {pem.path: pem for pem in pems}
@@ -26,22 +26,23 @@ def parse_certificates(pems: Iterable[Pem]) -> tuple[Certificate, ...]:
         except ValueError as error:
             broken[path] = str(error) or "not a certificate"
     if (count := sum(map(len, loaded.values()))) > MOST_CERTIFICATES:
-        most = max(loaded, key=lambda path: len(loaded[path]))
-        raise CpkitError(f"it has {count} certificates, most of them in {most}", hint="Look at that file.")
-    authorities = {path: found for path, found in loaded.items() if path.endswith("ca.crt")}
+        largest = max(loaded, key=lambda path: len(loaded[path]))
+        message = f"the node has too many certificates ({count}), most of them in {largest}"
+        raise CpkitError(message, hint="Remove the unneeded certificates from that file.")
+    authorities = {path: bundle for path, bundle in loaded.items() if path.endswith("ca.crt")}
     return tuple(
         _describe(files[path], certificate, authorities)
-        for path, found in loaded.items()
-        for certificate in (found if path in authorities or path.endswith(EMBEDDED) else found[:1])
+        for path, bundle in loaded.items()
+        for certificate in (bundle if path in authorities or path.endswith(EMBEDDED) else bundle[:1])
     ) + tuple(Certificate(path, "", "", "", "", 0, 0, error=error) for path, error in broken.items())
 
 
 def parse_served_certificates(pems: Mapping[str, str]) -> dict[str, Certificate]:
-    found = {}
+    served = {}
     for name, pem in pems.items():
         with suppress(ValueError):
-            found[name] = _describe(Pem("", pem), x509.load_pem_x509_certificate(pem.encode()), {})
-    return found
+            served[name] = _describe(Pem("", pem), x509.load_pem_x509_certificate(pem.encode()), {})
+    return served
 
 
 def _describe(pem: Pem, certificate: x509.Certificate, authorities: Authorities) -> Certificate:
@@ -65,7 +66,7 @@ def _describe(pem: Pem, certificate: x509.Certificate, authorities: Authorities)
 
 def _find_signer(path: str, certificate: x509.Certificate, authorities: Authorities) -> tuple[str, str]:
     """Return the file of the CA that signed a certificate, and that CA's fingerprint."""
-    # A CA is looked for in its own file first, for two files may hold the same one.
+    # Search the certificate's own file first, because two files can contain the same CA.
     for candidate in sorted(authorities, key=lambda name: name != path):
         for authority in authorities[candidate]:
             if is_issued_by(certificate, authority):

@@ -1,4 +1,4 @@
-"""Read all nodes at once, within a deadline."""
+"""Read all nodes concurrently, within a deadline."""
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -34,16 +34,16 @@ from cpkit.ssh import Connection, connect, fan_out, read_files
 from cpkit.waiting import wait_for
 
 CALL_TIMEOUT = 4.0  # seconds for one call to etcd
-ENDPOINT_TIMEOUT = 4.0  # seconds for the API behind the balancer
-REVISION_TIMEOUT = 0.7  # seconds the first member waits for the others' revisions
-ANSWER_TIME = 0.7  # seconds the agent's answer may need once its time is over
-RETURN_TIME = 0.3  # seconds a visit has to return what it got, after what was too late
-AT_ONCE = 20  # machines that are read at once, as many as Ansible changes
+ENDPOINT_TIMEOUT = 4.0  # seconds for a request to the API endpoint
+REVISION_TIMEOUT = 0.7  # seconds that the first member waits for the others' revisions
+ANSWER_TIME = 0.7  # seconds reserved for the agent to start and to send its report
+RETURN_TIME = 0.3  # seconds reserved for a visit to return partial results
+AT_ONCE = 20  # hosts that are read concurrently, the same as Ansible's forks
 
 
 @dataclass(frozen=True)
 class Visit:
-    """What one connection to one node brought back."""
+    """The results from one node."""
 
     facts: NodeFacts
     etcd: Answer
@@ -51,49 +51,49 @@ class Visit:
 
 @dataclass(frozen=True)
 class Reading:
-    """What the visits of one reading share."""
+    """The state that the visits for one snapshot share."""
 
     cluster: Cluster
     common: CommonRevision
     ca: "Future[str]"  # the cluster's CA, from whichever node returns it first
-    end: float  # of each visit, by the monotonic clock
+    end: float  # the deadline of each visit, on the monotonic clock
     turns: Semaphore = field(default_factory=lambda: Semaphore(AT_ONCE))
 
     @property
     def left(self) -> float:
-        """Seconds left to read."""
+        """Seconds until the deadline."""
         return max(0.1, self.end - monotonic())
 
-    def found_ca(self, pem: bytes) -> None:
-        """Note the cluster's CA, unless another node was faster."""
+    def record_ca(self, pem: bytes) -> None:
+        """Record the cluster's CA, unless another node already did."""
         with suppress(InvalidStateError):
             self.ca.set_result(pem.decode())
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """Wait until few others are being read: where machines share processors, etcd would answer none of them.
+        """Limit concurrent visits, because etcd times out if too many hosts that share CPUs are read at once.
 
-        Machines that hang do not hold up the others for more than half of the time.
+        Hosts that hang delay the others by at most half of the remaining time.
         """
-        taken = self.turns.acquire(timeout=self.left / 2)
+        acquired = self.turns.acquire(timeout=self.left / 2)
         try:
             yield
         finally:
-            if taken:
+            if acquired:
                 self.turns.release()
 
 
 def patience(cluster: Cluster) -> float:
-    """Seconds in which all nodes must have answered.
+    """Return the default deadline for reading all nodes, in seconds.
 
-    They do so in one. The rest of the time is for busy ones, which are no reason to stop a run; and for this machine,
-    which has more work with more nodes.
+    A node normally responds within a second. The rest allows for busy nodes, which are no reason to stop a run, and
+    for the workstation's load in large clusters.
     """
     return max(20.0, len(cluster.nodes))
 
 
 def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
-    """Read everything there is to know of a cluster; what cannot be read in time is unknown in the snapshot."""
+    """Take a snapshot of a cluster. Anything that cannot be read within `deadline` seconds is unknown."""
     deadline = patience(cluster) if deadline is None else deadline
     began, wall = monotonic(), time.time()
     common = CommonRevision(cluster.members, REVISION_TIMEOUT)
@@ -103,18 +103,18 @@ def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:
     external = pool.submit(_ask_external_members, reading)
     endpoint = pool.submit(_probe_endpoint_with_ca, reading)
     visits = fan_out(cluster.nodes, lambda node: _visit(node, reading), deadline=deadline)
-    reading.ca.cancel()  # if no node returned it, nobody waits for it any longer
-    found = {node.name: _visit_or_error(node, visits[node.name]) for node in cluster.nodes}
+    reading.ca.cancel()  # stop waiting for the CA if no node returned it
+    results = {node.name: _visit_or_error(node, visits[node.name]) for node in cluster.nodes}
     probe = None
     with suppress(FutureTimeout):
         probe = endpoint.result(timeout=reading.left)
-    answers = external.result() or {node.name: found[node.name].etcd for node in cluster.control_plane}
+    answers = external.result() or {node.name: results[node.name].etcd for node in cluster.control_plane}
     pool.shutdown(wait=False, cancel_futures=True)
     return Snapshot(
         taken=wall,
         seconds=monotonic() - began,
         plan=DesiredState.of(cluster),
-        nodes={name: visit.facts for name, visit in found.items()},
+        nodes={name: visit.facts for name, visit in results.items()},
         etcd=etcd_facts(answers),
         endpoint=probe,
     )
@@ -135,7 +135,7 @@ def collect_again(cluster: Cluster, snapshot: Snapshot, names: Collection[str]) 
 
 
 def collect_until(cluster: Cluster, complete: Callable[[Snapshot], bool], *, timeout: float) -> Snapshot:
-    """Read a cluster again until nothing is missing or the time is up: a busy node may answer too late once."""
+    """Take snapshots until one is complete or the timeout expires, because a busy node can miss a deadline."""
     return wait_for(lambda: collect(cluster), complete, timeout=timeout)
 
 
@@ -158,8 +158,8 @@ def _visit_or_error(node: Node, visit: Visit | CpkitError) -> Visit:
 
 
 def issuers_to_ask(cluster: Cluster) -> list[tuple[str, str, str]]:
-    """The inventory's OIDC issuers, as the agent takes them."""
-    return [(each.url, each.discovery, each.authority) for each in cluster.spec.login_issuers]
+    """List the inventory's OIDC issuers as arguments for the agent."""
+    return [(issuer.url, issuer.discovery, issuer.authority) for issuer in cluster.spec.login_issuers]
 
 
 def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
@@ -198,14 +198,14 @@ def _read_facts(connection: Connection, reading: Reading) -> NodeFacts:
 
 
 def _ask_member(connection: Connection, reading: Reading) -> Answer:
-    """Ask the node's etcd member with the node's own health-check certificate, whose key stays in memory."""
+    """Query the node's etcd member with the node's health check certificate. Its key stays in memory."""
     try:
         if reading.cluster.external_members:
-            reading.found_ca(*read_files(connection, CLUSTER_CA[:1], timeout=reading.left).values())
+            reading.record_ca(*read_files(connection, CLUSTER_CA[:1], timeout=reading.left).values())
             return Answer(MemberStatus())
-        held = credentials(connection, timeout=reading.left)
-        reading.found_ca(held.cluster)
-        with member_client(connection, held, timeout=CALL_TIMEOUT) as client:
+        pems = credentials(connection, timeout=reading.left)
+        reading.record_ca(pems.cluster)
+        with member_client(connection, pems, timeout=CALL_TIMEOUT) as client:
             return ask_member(client, reading.common)
     except CpkitError as error:
         return Answer(MemberStatus(error=error.message))
@@ -231,7 +231,7 @@ def _probe_endpoint_with_ca(reading: Reading) -> Probe | None:
 
 
 def probe_endpoint(endpoint: Endpoint, ca: str, *, timeout: float) -> Probe:
-    """Ask /readyz once, verified against the cluster's CA alone."""
+    """Request /readyz once, trusting only the cluster's CA."""
     began = monotonic()
     context = SSLContext(PROTOCOL_TLS_CLIENT)
     connection = HTTPSConnection(endpoint.host, endpoint.port, timeout=timeout, context=context)
@@ -247,14 +247,14 @@ def probe_endpoint(endpoint: Endpoint, ca: str, *, timeout: float) -> Probe:
 
 
 def etcd_facts(answers: Mapping[str, Answer]) -> EtcdFacts:
-    """Join what the members say; one that serves another cluster than the newest counts as one that does not answer.
+    """Combine the members' responses. A member of any etcd cluster but the newest counts as failed.
 
-    A restored cluster has a later revision than the one it replaces, and a member that started empty the earliest.
-    The member list comes from a member that has quorum if there is one, for another's may be out of date.
+    A restored cluster has a higher revision than the one it replaces, and a member that started empty has the lowest.
+    The member list comes from a member with quorum if possible, because the others' lists may be stale.
     """
-    every = [answer for answer in answers.values() if answer.members]
-    cluster = max(every, key=lambda answer: answer.status.revision).status.cluster if every else ""
-    listed = [answer for answer in every if answer.status.cluster == cluster]
+    responding = [answer for answer in answers.values() if answer.members]
+    cluster = max(responding, key=lambda answer: answer.status.revision).status.cluster if responding else ""
+    listed = [answer for answer in responding if answer.status.cluster == cluster]
     listed.sort(key=lambda answer: answer.status.linearizable != "")
     return EtcdFacts(
         statuses={name: _of_cluster(answer.status, cluster) for name, answer in answers.items()},
@@ -267,5 +267,5 @@ def etcd_facts(answers: Mapping[str, Answer]) -> EtcdFacts:
 def _of_cluster(status: MemberStatus, cluster: str) -> MemberStatus:
     if not cluster or status.cluster in {"", cluster}:
         return status
-    error = f"it serves etcd cluster {status.cluster} and not that of the others, {cluster}"
+    error = f"the member has etcd cluster ID {status.cluster}, but the other members have {cluster}"
     return MemberStatus(error=error, cluster=status.cluster, other_cluster=True)

@@ -56,7 +56,7 @@ class Difference:
 
 @dataclass(frozen=True)
 class Rendering:
-    """What kubeadm_render.py prints."""
+    """The result of the agent's `render_upgrade`."""
 
     rendered: Mapping[str, str] = field(default_factory=dict, repr=False)  # by file name
     unpatched: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -70,7 +70,7 @@ def render_files(connection: Connection, config: KubeadmConfig, rewrite: Rewrite
     """Have the node's kubeadm render its files; `api_server` is that manifest, or "" on a worker."""
     cluster = parse_document(config.cluster.text)
     if not cluster or (rewrite.kubelet and not config.kubelet.text):
-        return Rendering(error=f"the ConfigMap {'kubelet' if cluster else 'kubeadm'}-config is missing or not valid")
+        return Rendering(error=f"the ConfigMap {'kubelet' if cluster else 'kubeadm'}-config is missing or invalid")
     cluster = {**cluster, "certificatesDir": cluster.get("certificatesDir") or PKI}
     address, _, port = _advertised(api_server).rpartition(":")
     init = {

@@ -1,4 +1,4 @@
-"""Compare a file of kubeadm's with what kubeadm would write, setting by setting."""
+"""Compare a file that kubeadm manages with what kubeadm would write, setting by setting."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Read what each etcd member says of itself and of the others."""
+"""Read the status and the member list from each etcd member."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ from cpkit.etcd import client
 from cpkit.etcd.client import LARGEST_HASHED, EtcdTimeout, MemberRow, MemberStatus, range_end
 from cpkit.inventory.cluster import ExternalMember, Node
 from cpkit.inventory.validators import parse_endpoint
-from cpkit.layout.paths import ETCD_SETTINGS, PKI
+from cpkit.layout.paths import ETCD_SETTINGS, MANIFESTS, PKI
 from cpkit.snapshot.agent.pki import etcd_files
 from cpkit.snapshot.manifests import read_manifests
 from cpkit.ssh import LARGEST_FILES, Connection, connect, first_answer, read_files
@@ -28,7 +28,7 @@ class CommonRevision:
         self._changed = Condition()
 
     def report(self, member: str, revision: int | None) -> None:
-        """Report a member's revision, None when it could not be asked; only the first report of a member counts."""
+        """Report a member's revision, or None if it is unreachable. Only a member's first report counts."""
         with self._changed:
             if member in self._awaited and revision is not None:
                 self._reported.append(revision)
@@ -36,7 +36,7 @@ class CommonRevision:
             self._changed.notify_all()
 
     def wait(self) -> int | None:
-        """Wait for the reports; a member that is late gets the revision that was chosen without it."""
+        """Wait for the reports. A late member gets the revision that was chosen without it."""
         end = monotonic() + self._timeout
         with self._changed:
             while self._decided is None and self._awaited and (left := end - monotonic()) > 0:
@@ -46,22 +46,22 @@ class CommonRevision:
             return self._decided
 
 
-SERVERS = b"/registry/masterleases/"  # a key for each API server, which it renews every few seconds
+SERVERS = b"/registry/masterleases/"  # one key per API server, renewed every few seconds
 MOST_SERVERS = 100
 
 
 @dataclass(frozen=True)
 class Answer:
-    """A member's status, and the member list as it knows it."""
+    """A member's status, and its view of the member list."""
 
     status: MemberStatus
     members: tuple[MemberRow, ...] = ()
-    revision: int = 0  # what it was hashed at
-    servers: tuple[str, ...] | None = None  # that serve the API by their own account
+    revision: int = 0  # of its hash
+    servers: tuple[str, ...] | None = None  # addresses of the API servers that hold a lease
 
 
 def ask_member(client: "client.MemberClient", common: CommonRevision) -> Answer:
-    """Ask one member everything; whatever it cannot answer stays unknown."""
+    """Query one member. Anything that it fails to return is unknown."""
     began = monotonic()
     try:
         status = client.status()
@@ -90,7 +90,7 @@ def _reads_through_leader(client: "client.MemberClient") -> str:
 
 
 def _hashed(client: "client.MemberClient", revision: int, status: MemberStatus) -> MemberStatus:
-    """The last question, as a member answers no other one meanwhile."""
+    """Add the member's hash. This call comes last because it blocks all others."""
     if not revision or status.db_size > LARGEST_HASHED:
         return status
     try:
@@ -103,30 +103,30 @@ def _hashed(client: "client.MemberClient", revision: int, status: MemberStatus) 
 
 
 def _servers(client: "client.MemberClient") -> tuple[str, ...]:
-    found = client.keys(SERVERS, range_end(SERVERS), revision=0, limit=MOST_SERVERS)
-    return tuple(key.removeprefix(SERVERS).decode("utf-8", "replace") for key in found)
+    keys = client.keys(SERVERS, range_end(SERVERS), revision=0, limit=MOST_SERVERS)
+    return tuple(key.removeprefix(SERVERS).decode("utf-8", "replace") for key in keys)
 
 
 FILES = tuple(
     f"{PKI}/{name}" for name in ("etcd/ca.crt", "etcd/healthcheck-client.crt", "etcd/healthcheck-client.key", "ca.crt")
 )
 FILES_OF_API_SERVER = tuple(path.replace("etcd/healthcheck", "apiserver-etcd") for path in FILES)
-API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
+API_SERVER = f"{MANIFESTS}/kube-apiserver.yaml"
 PORT = 2379
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """What a client of a member needs, as PEM, in the order of FILES; the key stays in this process's memory."""
+    """PEM credentials for an etcd client, in the order of FILES. The key stays in this process's memory."""
 
     authorities: bytes
     certificate: bytes
     key: bytes = field(repr=False)
-    cluster: bytes  # the cluster's own authorities
+    cluster: bytes  # the cluster CA bundle
 
 
 def credentials(connection: Connection, *, timeout: float) -> Credentials:
-    """The node's health-check certificate and what it is trusted by."""
+    """Read the node's etcd health check certificate, its key, and the CAs."""
     try:
         return Credentials(*read_files(connection, FILES, timeout=timeout).values())
     except CpkitError as error:
@@ -137,8 +137,8 @@ def credentials(connection: Connection, *, timeout: float) -> Credentials:
 
 def _read_moved(connection: Connection, usual: Iterable[str], moved: Mapping[str, str], timeout: float) -> Credentials:
     paths = [moved.get(path, path) for path in usual]
-    held = read_files(connection, [*dict.fromkeys(paths)], timeout=timeout)  # etcd's CA may be that of the cluster
-    return Credentials(*(held[path] for path in paths))
+    contents = read_files(connection, [*dict.fromkeys(paths)], timeout=timeout)  # etcd may use the cluster CA
+    return Credentials(*(contents[path] for path in paths))
 
 
 def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
@@ -151,19 +151,19 @@ def moved_files(connection: Connection, *, timeout: float) -> dict[str, str]:
 @contextmanager
 def member_client(
     connection: Connection,
-    held: Credentials,
+    pems: Credentials,
     *,
     timeout: float,
     port: int = PORT,
     host: str = "127.0.0.1",
     name: str = "",
 ) -> Iterator[client.MemberClient]:
-    """A client of the node's member, or of one with another host and name, through the connection."""
+    """Yield a client for the node's member, or for another host's member, tunneled through the connection."""
     name = name or connection.node.name
     with (
-        connection.tunnel(port, host) as near,
+        connection.tunnel(port, host) as local,
         client.MemberClient(
-            *near, ca=held.authorities, cert=held.certificate, key=held.key, timeout=timeout, node=name, certified=host
+            *local, ca=pems.authorities, cert=pems.certificate, key=pems.key, timeout=timeout, node=name, certified=host
         ) as member,
     ):
         yield member
@@ -171,12 +171,12 @@ def member_client(
 
 @contextmanager
 def open_member(member: Node | ExternalMember, *, timeout: float) -> Iterator[client.MemberClient]:
-    """A client of a member, over a connection of its own; `timeout` is for each call."""
+    """Connect to a member and yield a client. `timeout` applies to each call."""
     with first_answer(member.through if isinstance(member, ExternalMember) else [member], connect) as connection:
         if isinstance(member, ExternalMember):
-            held = _read_moved(connection, FILES_OF_API_SERVER, moved_files(connection, timeout=timeout), timeout)
+            pems = _read_moved(connection, FILES_OF_API_SERVER, moved_files(connection, timeout=timeout), timeout)
             host, port = parse_endpoint(member.url.removeprefix("https://"))
         else:
-            held, host, port = credentials(connection, timeout=timeout), "127.0.0.1", PORT
-        with member_client(connection, held, timeout=timeout, port=port, host=host, name=member.name) as opened:
+            pems, host, port = credentials(connection, timeout=timeout), "127.0.0.1", PORT
+        with member_client(connection, pems, timeout=timeout, port=port, host=host, name=member.name) as opened:
             yield opened

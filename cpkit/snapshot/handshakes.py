@@ -1,4 +1,4 @@
-"""Try old and new credentials on every server."""
+"""Test the old and new credentials against every server during a CA rotation."""
 
 import base64
 import json
@@ -31,13 +31,13 @@ from cpkit.snapshot.model import Probe
 from cpkit.ssh import Connection, connect, fan_out
 
 DEADLINE = 20.0  # seconds for all handshakes with a node
-LIFE = 3600.0  # seconds a token is good for
+TOKEN_LIFETIME = 3600.0  # seconds for which a token is valid
 GENERATIONS: tuple[Generation, ...] = ("old", "new")
 
 
 @dataclass(frozen=True)
 class ServiceAccount:
-    """The service account that tokens are made for; one that is not there would make no token valid."""
+    """The service account for the test tokens. It must exist, or no token is valid."""
 
     issuer: str
     namespace: str
@@ -47,28 +47,28 @@ class ServiceAccount:
 
 @dataclass(frozen=True)
 class Handshake:
-    """What a server answered to a credential, or whether what it serves is signed by one generation of the CA."""
+    """Whether a server accepts a credential of one CA generation, or serves a certificate signed by it."""
 
-    name: str  # as `clients → API server`
+    name: str  # for example `clients → API server`
     generation: Generation
-    shows: bool  # whether it verifies what the server shows, not what it accepts
+    shows: bool  # whether this tests the server's certificate instead of the client's
     probe: Probe
 
 
 @dataclass(frozen=True)
 class _Kind:
-    """A handshake to try: the port, and the CA of its credential."""
+    """A handshake to test: the server's port, and the CA that issues the credential."""
 
     name: str
     authority: Name
     port: int
     path: str
     headers: Mapping[str, str] | None = None
-    peer: bool = False  # served on the node's own address alone
+    peer: bool = False  # served only on the node's own address
     verifies: bool = False
 
 
-# Who presents what to whom. The last ones verify what is served, trusting one generation of the CA alone.
+# The first entries test client credentials. The rest verify server certificates against a single CA generation.
 HANDSHAKES = (
     _Kind("clients → API server", "cluster", 6443, "/version"),
     _Kind("front proxy → API server", "front_proxy", 6443, "/version", FRONT_PROXY_HEADERS),
@@ -86,15 +86,15 @@ HANDSHAKES = (
 def try_handshakes(
     cluster: Cluster, succession: CaSuccession, account: ServiceAccount | None
 ) -> dict[str, tuple[Handshake, ...] | str]:
-    """Try every handshake with old and new CAs, on every control-plane node; of a node that cannot be asked, why."""
+    """Test every handshake with both CAs on every control-plane node. An unreachable node gets its error instead."""
 
     def try_all(node: Node) -> tuple[Handshake, ...]:
         with connect(node) as connection:
             return tuple(
-                Handshake(kind.name, each, kind.verifies, _try(connection, kind, each, succession, account))
+                Handshake(kind.name, generation, kind.verifies, _try(connection, kind, generation, succession, account))
                 for kind in HANDSHAKES
                 if kind.authority in succession.names
-                for each in GENERATIONS
+                for generation in GENERATIONS
             )
 
     answers = fan_out(cluster.control_plane, try_all, deadline=DEADLINE)
@@ -108,28 +108,28 @@ def _try(
     succession: CaSuccession,
     account: ServiceAccount | None,
 ) -> Probe:
-    held = succession.old if generation == "old" else succession.new
+    authorities = succession.old if generation == "old" else succession.new
     headers = kind.headers
     if kind.authority == "service_account":
         if account is None:
-            return Probe(error="no service account was found to make a token for")
-        headers = {"Authorization": f"Bearer {service_account_token(held.service_account, account)}"}
+            return Probe(error="found no service account for a test token")
+        headers = {"Authorization": f"Bearer {service_account_token(authorities.service_account, account)}"}
     with connection.tunnel(kind.port, connection.node.address if kind.peer else "127.0.0.1") as (host, port):
-        said = probe(port, kind.path, lambda: _context(kind, held, succession.new), headers, host)
-    return Probe(**said)
+        result = probe(port, kind.path, lambda: _context(kind, authorities, succession.new), headers, host)
+    return Probe(**result)
 
 
-def _context(kind: _Kind, held: Authorities, new: Authorities) -> ssl.SSLContext:
-    """Show a credential of one generation; or trust that generation alone, and show a credential that is accepted."""
+def _context(kind: _Kind, authorities: Authorities, new: Authorities) -> ssl.SSLContext:
+    """Present a credential of one generation, or trust only that generation and present an accepted credential."""
     if kind.verifies:
-        authority: Authority = getattr(held, kind.authority)
+        authority: Authority = getattr(authorities, kind.authority)
         context = ssl.create_default_context(cadata=authority.certificate_pem)
-        shown = new if kind.authority == "etcd" else None
+        issuer = new if kind.authority == "etcd" else None
     else:
         context = tls_context()
-        shown = held if kind.authority != "service_account" else None
-    if shown is not None:
-        _show(context, getattr(shown, kind.authority), Profile(_holder(kind.authority)))
+        issuer = authorities if kind.authority != "service_account" else None
+    if issuer is not None:
+        _show(context, getattr(issuer, kind.authority), Profile(_holder(kind.authority)))
     return context
 
 
@@ -144,7 +144,7 @@ def _show(context: ssl.SSLContext, authority: Authority, profile: Profile) -> No
 
 
 def service_account_token(key: PrivateKey, account: ServiceAccount) -> str:
-    """A token of a service account, as an API server that signs with this key would give it."""
+    """Create a service account token, as an API server with this signing key would."""
     now = int(time.time())
     claims = {
         "iss": account.issuer,
@@ -152,14 +152,14 @@ def service_account_token(key: PrivateKey, account: ServiceAccount) -> str:
         "sub": f"system:serviceaccount:{account.namespace}:{account.name}",
         "iat": now,
         "nbf": now - 60,
-        "exp": now + int(LIFE),
+        "exp": now + int(TOKEN_LIFETIME),
         "kubernetes.io": {
             "namespace": account.namespace,
             "serviceaccount": {"name": account.name, "uid": account.uid},
         },
     }
     algorithm = "ES256" if isinstance(key, ec.EllipticCurvePrivateKey) else "RS256"
-    signed = b".".join(_part(json.dumps(each).encode()) for each in ({"alg": algorithm, "typ": "JWT"}, claims))
+    signed = b".".join(_part(json.dumps(part).encode()) for part in ({"alg": algorithm, "typ": "JWT"}, claims))
     return b".".join((signed, _part(_signature(key, signed)))).decode()
 
 

@@ -1,4 +1,4 @@
-"""Restores and rotations of CAs that an earlier run has begun and not finished."""
+"""Detect restores and CA rotations that an earlier run left unfinished."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ Facts = Mapping[str, RestoreFacts]  # by node
 
 @dataclass(frozen=True)
 class RestoreInProgress:
-    """An unfinished restore, and the stage that each node has reached, "" for none."""
+    """An unfinished restore, with the stage that each node has reached, or "" if it has not started there."""
 
     restore: str
     backup: str
@@ -23,43 +23,43 @@ class RestoreInProgress:
     revision: int = 0  # of the restored data
 
     def anywhere(self, stage: str) -> bool:
-        return any(RestoreMarker(stage=each).reached(stage) for each in self.stages.values())
+        return any(RestoreMarker(stage=current).reached(stage) for current in self.stages.values())
 
     def reached(self, node: str, stage: str) -> bool:
         return RestoreMarker(stage=self.stages.get(node, "")).reached(stage)
 
 
 def restore_in_progress(facts: Facts) -> RestoreInProgress | None:
-    """Find the unfinished restore on the nodes; Refused if there are several."""
-    markers = {name: each.marker for name, each in facts.items() if each.marker}
-    begun = {name: marker for name, marker in markers.items() if marker.under_way}
-    if not begun:
+    """Find the unfinished restore on the nodes. Raises Refused if there are several."""
+    markers = {name: node.marker for name, node in facts.items() if node.marker}
+    unfinished = {name: marker for name, marker in markers.items() if marker.under_way}
+    if not unfinished:
         return None
-    marker = next(iter(begun.values()))
-    if any(each.restore != marker.restore for each in begun.values()):
-        found = join(f"{name} from {each.backup}" for name, each in begun.items())
+    marker = next(iter(unfinished.values()))
+    if any(other.restore != marker.restore for other in unfinished.values()):
+        restores = join(f"{name} from {other.backup}" for name, other in unfinished.items())
         hint = (
-            "Return every node to its old data by hand, then start one restore.\n"
+            "Manually roll every node back to its old data, then start one restore.\n"
             '  See "Roll back by hand" in docs/runbooks/restore.md.'
         )
-        raise Refused(f"several restores are in progress: {found}", hint=hint)
-    same = {name: each for name, each in markers.items() if each.restore == marker.restore}
+        raise Refused(f"several restores are in progress: {restores}", hint=hint)
+    same = {name: other for name, other in markers.items() if other.restore == marker.restore}
     stages = {name: same[name].stage if name in same else "" for name in facts}
-    aside = tuple(f"{name}:{each.aside}" for name, each in same.items() if each.aside)
+    aside = tuple(f"{name}:{other.aside}" for name, other in same.items() if other.aside)
     return RestoreInProgress(marker.restore, marker.backup, stages, aside, marker.revision)
 
 
 def new_cas(snapshot: Snapshot) -> dict[Name, str]:
-    """Fingerprints of the new CAs that nodes keep during a rotation. Refused if nodes keep different ones."""
-    found: dict[Name, str] = {}
+    """Return the fingerprints of the new CAs during a rotation. Raises Refused if the nodes disagree."""
+    fingerprints: dict[Name, str] = {}
     for node, facts in snapshot.control_plane.items():
         rotation = facts.host.rotation if facts.host else None
         for name in FILES:
-            mark = rotation.new.get(name, "") if rotation else ""
-            if mark and found.setdefault(name, mark) != mark:
+            fingerprint = rotation.new.get(name, "") if rotation else ""
+            if fingerprint and fingerprints.setdefault(name, fingerprint) != fingerprint:
                 raise Refused(
-                    f"its new version of {WORDS[name]} differs from that of other nodes",
+                    f"the new version of {WORDS[name]} differs between this node and the others",
                     node=node,
-                    hint="Compare /var/lib/cpkit/rotation on all nodes: one was edited by hand.",
+                    hint="Compare /var/lib/cpkit/rotation on all nodes. One copy was modified.",
                 )
-    return found
+    return fingerprints

@@ -14,7 +14,7 @@ from cpkit.snapshot.model import Certificate, NodeFacts, Snapshot
 
 @dataclass(frozen=True)
 class DueLeaf:
-    """A certificate to renew, as it is now; fingerprint and serial are empty if there is none."""
+    """A certificate that is due for renewal. The fingerprint and the serial are empty if it is missing."""
 
     node: str
     name: str
@@ -25,7 +25,7 @@ class DueLeaf:
 
 @dataclass(frozen=True)
 class RenewalTarget:
-    """What a run renews: node -> leaf. Nodes that did not answer are left out."""
+    """The certificates that a run renews, by node and name. Unreachable nodes are omitted."""
 
     nodes: Mapping[str, Mapping[str, DueLeaf]]
 
@@ -34,7 +34,7 @@ class RenewalTarget:
         return tuple(due for leaves in self.nodes.values() for due in leaves.values())
 
     def variables(self) -> dict[str, dict[str, str]]:
-        """The variable `certificates_target` of the playbooks."""
+        """Return the playbooks' `certificates_target` variable."""
         return {node: {name: due.fingerprint for name, due in leaves.items()} for node, leaves in self.nodes.items()}
 
     def to_journal(self) -> dict[str, Any]:
@@ -48,7 +48,7 @@ class RenewalTarget:
         return cls({node: {name: DueLeaf(node, name, *due) for name, due in nodes[node].items()} for node in nodes})
 
     def left(self, snapshot: Snapshot) -> "RenewalTarget":
-        """The part that is not renewed yet."""
+        """Return the certificates that are not renewed yet."""
         return RenewalTarget(
             {
                 node: {name: due for name, due in leaves.items() if not is_renewed(snapshot.nodes[node], due)}
@@ -58,46 +58,45 @@ class RenewalTarget:
         )
 
     def over(self, other: "RenewalTarget") -> "RenewalTarget":
-        """Both targets; where they name the same leaf, this one counts."""
+        """Merge two targets. For a certificate that is in both, this one takes precedence."""
         names = sorted({*self.nodes, *other.nodes})
         return RenewalTarget({node: {**other.nodes.get(node, {}), **self.nodes.get(node, {})} for node in names})
 
 
 def unread_nodes(snapshot: Snapshot) -> dict[str, str]:
-    """The control-plane nodes that did not tell what they hold, and why."""
-    found = {}
+    """List the control-plane nodes whose certificates could not be read, with the reason."""
+    reasons = {}
     for name, facts in snapshot.control_plane.items():
         missing = facts.host.missing if facts.host else {"": facts.error}
-        if why := next((missing[each] for each in ("", "rotation", "certificates") if each in missing), ""):
-            found[name] = why
-    return found
+        if reason := next((missing[fact] for fact in ("", "rotation", "certificates") if fact in missing), ""):
+            reasons[name] = reason
+    return reasons
 
 
 def due_leaves(cluster: Cluster, snapshot: Snapshot, renewal: Renewal) -> RenewalTarget:
-    """Find the certificates that are to be renewed, on every node that answered."""
-    found = {}
+    """Find the certificates that are due for renewal on every reachable node."""
+    nodes = {}
     for node, facts in {**snapshot.control_plane, **snapshot.workers}.items():
         if facts.host is None or "certificates" in facts.host.missing:
             continue
         leaves = _wanted_leaves(cluster, facts, snapshot.taken)
         reasons = {name: _reason(facts, name, profile, renewal, snapshot.taken) for name, profile in leaves.items()}
         due = {name: (why, _find_certificate(facts, name)) for name, why in reasons.items() if why}
-        found[node] = {
-            name: DueLeaf(node, name, held.fingerprint if held else "", held.serial if held else "", why)
-            for name, (why, held) in due.items()
+        nodes[node] = {
+            name: DueLeaf(node, name, current.fingerprint if current else "", current.serial if current else "", why)
+            for name, (why, current) in due.items()
         }
-    return RenewalTarget(found)
+    return RenewalTarget(nodes)
 
 
 def _wanted_leaves(cluster: Cluster, facts: NodeFacts, now: float) -> dict[str, Profile | None]:
-    """The certificates of a node by name, and what each is to say. Those of kubeadm's say what they said before."""
+    """Return the desired profile of each certificate. In kubeadm clusters it is None, which keeps the current one."""
     if cluster.layout.managed:
         return {leaf.name: leaf.profile for leaf in leaves_of(node_identity(cluster, facts))}
-    elsewhere = ETCD_CA[0] if cluster.external_members else ""
-    names = [name for name in cluster.layout.leaves if ca_file_of(leaf_path(name)) != elsewhere]
-    held = {name: _find_certificate(facts, name) for name in names}
-    there = {name: each for name, each in held.items() if each and not each.error}
-    return {name: None for name, each in there.items() if not renews_itself(name, each.not_after, now)}
+    external_ca = ETCD_CA[0] if cluster.external_members else ""
+    names = [name for name in cluster.layout.leaves if ca_file_of(leaf_path(name)) != external_ca]
+    valid = {name: leaf for name in names if (leaf := _find_certificate(facts, name)) and not leaf.error}
+    return {name: None for name, leaf in valid.items() if not renews_itself(name, leaf.not_after, now)}
 
 
 def node_identity(cluster: Cluster, node: Node | NodeFacts) -> NodeIdentity:
@@ -118,36 +117,36 @@ def node_identity(cluster: Cluster, node: Node | NodeFacts) -> NodeIdentity:
 
 
 def _reason(facts: NodeFacts, name: str, wanted: Profile | None, renewal: Renewal, now: float) -> str:
-    """Why a certificate is to be renewed; empty if it is not."""
-    held = _find_certificate(facts, name)
-    if held is None or held.error:
-        return ("cannot be read" if held else "is missing") if renewal.touches(name) else ""
-    misfit = _misfit(held, wanted, now)
-    return renewal.reason(HeldLeaf(name, held.fingerprint, held.not_before, held.not_after, misfit), now)
+    """Return why a certificate is due for renewal, or "" if it is not."""
+    current = _find_certificate(facts, name)
+    if current is None or current.error:
+        return ("cannot be read" if current else "is missing") if renewal.touches(name) else ""
+    misfit = _misfit(current, wanted, now)
+    return renewal.reason(HeldLeaf(name, current.fingerprint, current.not_before, current.not_after, misfit), now)
 
 
-def _misfit(held: Certificate, wanted: Profile | None, now: float) -> str:
-    if held.signed_by != ca_file_of(held.path):
+def _misfit(current: Certificate, wanted: Profile | None, now: float) -> str:
+    if current.signed_by != ca_file_of(current.path):
         return OTHER_CA
-    if held.not_after <= now:
+    if current.not_after <= now:
         return EXPIRED
-    if held.not_before > now:
+    if current.not_before > now:
         return "is not valid yet"
-    if held.key != "match":
+    if current.key != "match":
         return "does not match its key"
-    return difference(held.profile, wanted) if held.profile and wanted else ""
+    return difference(current.profile, wanted) if current.profile and wanted else ""
 
 
 def _find_certificate(facts: NodeFacts, name: str) -> Certificate | None:
-    return next((each for each in facts.certificates if each.path == leaf_path(name)), None)
+    return next((certificate for certificate in facts.certificates if certificate.path == leaf_path(name)), None)
 
 
 def is_renewed(facts: NodeFacts, due: DueLeaf) -> bool:
-    held = _find_certificate(facts, due.name)
-    return held is not None and not held.error and held.fingerprint != due.fingerprint
+    current = _find_certificate(facts, due.name)
+    return current is not None and not current.error and current.fingerprint != due.fingerprint
 
 
 def leaf_serials(target: RenewalTarget, snapshot: Snapshot) -> tuple[tuple[DueLeaf, str], ...]:
-    """Every certificate of a target, with its serial now."""
-    found = ((due, _find_certificate(snapshot.nodes[due.node], due.name)) for due in target.leaves)
-    return tuple((due, held.serial if held else "") for due, held in found)
+    """Pair each certificate of a target with its current serial."""
+    pairs = ((due, _find_certificate(snapshot.nodes[due.node], due.name)) for due in target.leaves)
+    return tuple((due, current.serial if current else "") for due, current in pairs)

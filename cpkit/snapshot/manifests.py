@@ -29,7 +29,7 @@ _FLAG = re.compile(r"\0--?([a-z0-9-]+)(?:=|\0(?!-))([^\0]*)")  # the value may b
 _MALFORMED = (AttributeError, LookupError, TypeError)  # what reading a document of another shape raises
 
 
-@lru_cache(maxsize=64)  # every health reading sees the same manifests again
+@lru_cache(maxsize=64)  # every snapshot parses the same manifests
 def parse_document(text: str) -> dict[str, Any]:
     """Parse the first YAML or JSON document, as Kubernetes does; empty if it is not a mapping."""
     document = None
@@ -174,7 +174,7 @@ def _identity(pod: Mapping[str, Any]) -> tuple[object, object] | None:
 
 
 def read_manifests(connection: Connection, *, timeout: float) -> Manifests:
-    """Read every file that the kubelet takes for a manifest, whatever its extension."""
+    """Read every file that the kubelet treats as a manifest, whatever its extension."""
     argv = ["sh", "-c", _READ_DIRECTORIES, "sh", MANIFESTS, HELD_MANIFESTS]
     done = connection.run(argv, sudo=True, timeout=timeout, limit=LARGEST_FILES)
     words = done.stdout.decode(errors="replace").split("\0")

@@ -1,4 +1,4 @@
-"""What was read from a cluster, as frozen values."""
+"""The facts that were read from a cluster, as frozen values."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -16,74 +16,73 @@ from cpkit.snapshot.agent import services
 
 @dataclass(frozen=True)
 class Clock:
-    """How far a node's clock is from the operator's, in seconds, give or take `error`."""
+    """A node's clock offset from the workstation, in seconds, plus or minus `error`."""
 
     offset: float
     error: float
 
 
 def clock_offset(node: tuple[float, float], sent: float, back: float) -> Clock:
-    """The offset of a clock that showed `node` at some times between `sent` and `back`."""
+    """Estimate the offset of a clock whose two readings, `node`, were taken between `sent` and `back`."""
     low, high = node[1] - back, node[0] - sent
     return Clock(offset=(low + high) / 2, error=(high - low) / 2)
 
 
 @dataclass(frozen=True)
 class Unit:
-    """A systemd unit as systemd sees it."""
+    """The state of a systemd unit."""
 
     state: str  # ActiveState: active, activating, failed, inactive
     sub: str = ""
     loaded: str = "loaded"  # LoadState: not-found when there is no such unit
     restarts: int = 0
     pid: int = 0
-    started: float = 0.0  # seconds since the node's boot, so a wrong clock does no harm
+    started: float = 0.0  # seconds since boot, which is independent of the node's clock
 
     @property
     def running(self) -> bool:
-        """Whether its main process is up and past its start."""
+        """Whether the main process is running and has finished starting."""
         return self.state == "active" and self.sub == "running"
 
 
 @dataclass(frozen=True)
 class Component:
-    """A component's version: of the process that runs, and of what the next start would run."""
+    """A component's running version, and the version that its next start would run."""
 
     running: str = ""
     selected: str = ""
-    emulates: str = ""  # the minor that the process behaves like; empty for its own
-    would_emulate: str = ""  # the same of the next start
-    installed: tuple[str, ...] = ()  # the versions that lie on the node
-    before: str = ""  # what was selected before the last upgrade of the node
+    emulates: str = ""  # the emulated minor version; empty without emulation
+    would_emulate: str = ""  # the same for the next start
+    installed: tuple[str, ...] = ()  # the versions on the node's disk
+    before: str = ""  # the selected version before the node's last upgrade
 
 
 @dataclass(frozen=True)
 class Runtime:
-    """Whose containerd a machine has."""
+    """Who installed a host's containerd, and who else uses it."""
 
-    own: bool = False  # cpkit's
+    own: bool = False  # whether cpkit installed it
     docker: bool = False  # whether Docker uses it
 
 
 @dataclass(frozen=True)
 class Probe:
-    """One HTTPS request; status 0 means that nobody answered."""
+    """The result of one HTTPS request. Status 0 means that there was no response."""
 
     status: int = 0
     seconds: float = 0.0
-    failed: tuple[str, ...] = ()  # the named checks that a verbose health path says failed
+    failed: tuple[str, ...] = ()  # the failed checks that a verbose health endpoint lists
     error: str = ""
-    served: str = ""  # SHA-256 of the certificate the server showed
+    served: str = ""  # SHA-256 of the server's certificate
 
     @property
     def ok(self) -> bool:
-        """Whether the server said yes."""
         return self.status == 200
 
 
 @dataclass(frozen=True)
 class Lease:
-    """Who holds an election, and how long ago it was renewed by the reporting node's clock."""
+    """A leader election's holder, and the age of its last renewal by the reporting node's clock."""
 
     holder: str
     age: float
@@ -92,10 +91,10 @@ class Lease:
 
 @dataclass(frozen=True)
 class Key:
-    """A key that has no certificate, by a fingerprint that only tells it from others."""
+    """A key that has no certificate. The fingerprint reveals nothing about the key."""
 
     fingerprint: str
-    state: str  # of sa.key: match, mismatch or absent beside sa.pub; present for a key that encrypts
+    state: str  # for sa.key: match, mismatch, or absent, compared with sa.pub; for an encryption key: present
 
 
 @dataclass(frozen=True)
@@ -114,57 +113,57 @@ class Disk:
     path: str = ""
     free: int = 0
     size: int = 0
-    inodes_free: float = 1.0  # as a part of all
-    inodes: int = -1  # free ones; -1 where the file system does not count them
+    inodes_free: float = 1.0  # as a fraction
+    inodes: int = -1  # free inodes; -1 if the file system does not count them
     read_only: bool = False
-    no_programs: bool = False  # whether none may run from there
+    no_programs: bool = False  # mounted with noexec
     device: int = 0
 
 
-DRAINED = "cpkit/drained"  # annotates a Node that cpkit has cordoned, as agent.py reads it
+DRAINED = "cpkit/drained"  # annotates a node that cpkit cordoned; the agent reads it
 
 
 @dataclass(frozen=True)
 class KubeNode:
-    """A Node as the API has it."""
+    """A Node object."""
 
     ready: bool
-    reason: str = ""  # why it is not
+    reason: str = ""  # why it is not ready
     pressure: tuple[str, ...] = ()  # DiskPressure, MemoryPressure, PIDPressure, NetworkUnavailable
     version: str = ""  # of its kubelet
     runtime: str = ""
     cordoned: bool = False
-    drained: bool = False  # by cpkit, which lets Pods back when it is through
-    pod_range: str = ""  # the addresses of its Pods
-    announced: bool = False  # whether flannel has told the other nodes where these are
-    labelled: bool = False  # as one of the control plane
+    drained: bool = False  # by cpkit, which uncordons it afterward
+    pod_range: str = ""  # its Pod CIDR
+    announced: bool = False  # whether flannel has announced the Pod CIDR to the other nodes
+    labelled: bool = False  # has the control-plane role label
 
 
 @dataclass(frozen=True)
 class Server:
-    """A server of the balancer's backend, as the balancer sees it."""
+    """The status of an API server in HAProxy's backend."""
 
     status: str  # UP, DOWN, DRAIN, MAINT …
-    check: str = ""  # why, in the balancer's own word
+    check: str = ""  # HAProxy's check_status
 
 
 @dataclass(frozen=True)
 class Rotation:
-    """How far authorities are being replaced on a node; all by fingerprint, `old` and `new` by the authority's name."""
+    """The progress of a CA rotation on a node, as fingerprints. `old` and `new` are keyed by the CA's name."""
 
-    tokens: tuple[str, ...] = ()  # public keys that verify tokens; what signs is the first
+    tokens: tuple[str, ...] = ()  # public keys that verify tokens; the first belongs to the signing key
     old: dict[str, str] = field(default_factory=dict)
     new: dict[str, str] = field(default_factory=dict)
-    kept: tuple[str, ...] = ()  # stages whose replaced files still lie aside
-    changed: dict[str, float] = field(default_factory=dict)  # file of an authority -> seconds since the boot
+    kept: tuple[str, ...] = ()  # stages whose replaced files are still kept
+    changed: dict[str, float] = field(default_factory=dict)  # CA file -> last change, in seconds since boot
 
 
 @dataclass(frozen=True)
 class IssuerAnswer:
-    """What keeps an API server from getting the keys of an OIDC issuer."""
+    """Why an API server cannot fetch an OIDC issuer's keys."""
 
     problem: str = ""
-    wrong: bool = False  # whether it is described wrongly, rather than down
+    wrong: bool = False  # whether the issuer is misconfigured rather than down
 
 
 @dataclass(frozen=True)
@@ -178,72 +177,72 @@ class PolicyStatus:
 
 @dataclass(frozen=True)
 class Host:
-    """Everything one agent run learnt of its node."""
+    """The health facts that the agent read on one node."""
 
-    cluster: str = ""  # whose machine it is; empty if cpkit has installed nothing
+    cluster: str = ""  # the name of the host's cluster; empty if cpkit has installed nothing
     units: dict[str, Unit] = field(default_factory=dict)
     components: dict[str, Component] = field(default_factory=dict)
     flags: dict[str, str] = field(default_factory=dict)  # kube-apiserver's flags: name -> digest of the value
-    missing_key: str = ""  # that kube-controller-manager is to sign with
+    missing_key: str = ""  # kube-controller-manager's signing key, if that file is missing
     files: dict[str, str] = field(default_factory=dict)  # path -> SHA-256
     probes: dict[str, Probe] = field(default_factory=dict)  # readyz, endpoint, kube-controller-manager, kube-scheduler
     leases: dict[str, Lease] = field(default_factory=dict)
-    clients: dict[str, Probe] = field(default_factory=dict)  # client certificate -> the answer of the server it is for
+    clients: dict[str, Probe] = field(default_factory=dict)  # client certificate -> its server's response
     keys: dict[str, Key] = field(default_factory=dict)  # path, or path#name
-    moved: dict[str, str] = field(default_factory=dict)  # kubeadm's path of a certificate or key -> where it is here
+    moved: dict[str, str] = field(default_factory=dict)  # kubeadm's path of a certificate or key -> actual path
     rotation: Rotation | None = None
     duplicate_manifests: dict[str, str] = field(default_factory=dict)  # path -> the component that it defines again
-    outdated: tuple[str, ...] = ()  # controllers that still use a kubeconfig of before its renewal
+    outdated: tuple[str, ...] = ()  # controllers that have not restarted since their kubeconfig was renewed
     disk: Disk | None = None  # of etcd's data directory
     room: Disk | None = None  # for binaries
-    kept: bool = False  # whether leaves that a rotation replaced still lie aside
-    kept_encryption: bool = False  # whether an encryption configuration does
-    kept_change: bool = False  # whether the files of before the last change do: it is under way, or was cut off
-    etcd_data: bool | None = None  # whether etcd has a log in its data directory
-    etcd_forgot: bool = False  # whether etcd ends because that log lacks what it had confirmed
-    etcd_lost_address: str = ""  # what etcd is to listen on, if the machine no longer has it
+    kept: bool = False  # whether certificates replaced by a renewal are still kept
+    kept_encryption: bool = False  # the same for an encryption configuration
+    kept_change: bool = False  # whether a change's replaced files are still kept: it is running or was interrupted
+    etcd_data: bool | None = None  # whether etcd has a WAL
+    etcd_forgot: bool = False  # whether etcd crashes because its WAL lacks acknowledged entries
+    etcd_lost_address: str = ""  # etcd's peer address, if the host no longer has it
     fsync: dict[str, float] = field(default_factory=dict)  # upper bound in seconds -> count so far
     servers: dict[str, Server] = field(default_factory=dict)
-    kube_nodes: dict[str, KubeNode] | None = None  # what this node's API server has
-    dns: str | None = None  # why the cluster's DNS does not answer here; empty when it does
-    forwarding: bool | None = None  # whether the kernel forwards packets, as to and from Pods
+    kube_nodes: dict[str, KubeNode] | None = None  # from this node's API server
+    dns: str | None = None  # why a query to the cluster's DNS failed; empty if it succeeded
+    forwarding: bool | None = None  # whether IP forwarding is enabled
     dropped_forwards: tuple["DroppedForwards", ...] = ()
-    connections: tuple[int, int] = (0, 0)  # that the kernel follows, and can follow
-    pods_lack_dns: str = ""  # why Pods have no server to ask for names outside the cluster
-    pod_range: str = ""  # the addresses that Pods get here
+    connections: tuple[int, int] = (0, 0)  # entries in the conntrack table, and its size
+    pods_lack_dns: str = ""  # why Pods have no upstream DNS server
+    pod_range: str = ""  # the Pod CIDR in the node's CNI configuration
     runtime: Runtime = Runtime()
-    overruled: tuple[str, ...] = ()  # programs whose rules or routes something else has deleted
-    policy_rules: bool | None = None  # whether the rules of NetworkPolicies are written
-    policy_trouble: str = ""  # why they do not follow the API
+    overruled: tuple[str, ...] = ()  # components whose rules or routes another program deleted
+    policy_rules: bool | None = None  # whether the NetworkPolicy rules are loaded
+    policy_trouble: str = ""  # why those rules are out of date
     policy_status: PolicyStatus | None = None  # None without a controller, or with one from an earlier release
     pod_guard: str = ""  # active, stopped, no rules or not installed; empty if it was not read
     issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
-    without_kubelet: bool = False  # whether the control plane runs here alone, as cpkit's first release installed it
-    earlier_timers: tuple[str, ...] = ()  # of that release, which renew certificates and take backups on the nodes
+    without_kubelet: bool = False  # whether the node has no kubelet, as cpkit's first release installed it
+    earlier_timers: tuple[str, ...] = ()  # that release's timers for certificate renewal and backups
     addresses: tuple[str, ...] = ()
     peers: dict[str, str] = field(default_factory=dict)  # "cp2:2380" -> "" or why it cannot be reached
     uptime: float = 0.0  # seconds since boot when the agent ran
     missing: dict[str, str] = field(default_factory=dict)  # fact -> why it could not be read
 
     def other_flags(self, wanted: Mapping[str, str]) -> list[str]:
-        """Those of these flags that its API server has with another value."""
+        """List the flags in `wanted` that the node's API server has with a different value."""
         digests = services.flags("\0".join(["", *(f"--{name}={value}" for name, value in wanted.items())]).encode())
         return [name for name, digest in digests.items() if self.flags.get(name, digest) != digest]
 
 
 @dataclass(frozen=True)
 class Report:
-    """The agent's document."""
+    """The result of the agent's `read_health`."""
 
-    clock: tuple[float, float]  # the node's clock when the agent began and when it ended
+    clock: tuple[float, float]  # the node's clock when the agent started and finished
     host: Host
     certificates: tuple[Pem, ...] = ()
-    served: dict[str, str] = field(default_factory=dict)  # port, or "loopback" -> the certificate shown there, PEM
+    served: dict[str, str] = field(default_factory=dict)  # port or "loopback" -> the served certificate, as PEM
 
 
 @dataclass(frozen=True)
 class DesiredState:
-    """What the inventory says, as far as a judgement needs it."""
+    """The parts of the inventory that the checks need."""
 
     cluster: str
     control_plane: dict[str, str]  # node -> address
@@ -258,7 +257,7 @@ class DesiredState:
     emulates: str = ""
     workers: dict[str, str] = field(default_factory=dict)
     pod_network: str = "flannel"  # the name of Snapshot.network; empty in an adopted cluster
-    pods: str = "10.244.0.0/16"  # their addresses
+    pods: str = "10.244.0.0/16"  # the Pod CIDR
     layout: str = "cpkit"  # the name of Snapshot.layout
     containerd_provider: str = "cpkit"
     network_policy: bool = False
@@ -267,7 +266,7 @@ class DesiredState:
 
     @property
     def members(self) -> tuple[str, ...]:
-        """What the members of etcd are called: unless it is external, as the control-plane nodes."""
+        """The names of the etcd members. Unless etcd is external, these are the control-plane nodes."""
         return tuple(self.external_etcd or self.control_plane)
 
     @property
@@ -286,7 +285,6 @@ class DesiredState:
 
     @classmethod
     def of(cls, cluster: Cluster) -> "DesiredState":
-        """The part of a cluster's description that judgements need."""
         return cls(
             cluster=cluster.name,
             control_plane={node.name: node.address for node in cluster.control_plane},
@@ -312,7 +310,7 @@ class DesiredState:
 
 @dataclass(frozen=True)
 class Certificate:
-    """A certificate as read from its file; times are seconds since the epoch."""
+    """A parsed certificate. Times are seconds since the epoch."""
 
     path: str
     subject: str
@@ -326,13 +324,13 @@ class Certificate:
     key: str = "absent"
     signed_by: str = ""  # the CA file on the same node whose key signed it
     signer: str = ""  # the fingerprint of that CA, which may be one of several in the file
-    error: str = ""  # why the file is no certificate
-    profile: Profile | None = None  # what it says about its holder
+    error: str = ""  # why the file is not a valid certificate
+    profile: Profile | None = None  # its subject, SANs, and usages
 
 
 @dataclass(frozen=True)
 class NodeFacts:
-    """What is known of one node; `host` is None when it could not be asked, and `error` says why."""
+    """The facts of one node. If it could not be read, `host` is None and `error` has the reason."""
 
     name: str
     role: str
@@ -352,23 +350,23 @@ class EtcdFacts:
     statuses: dict[str, MemberStatus] = field(default_factory=dict)  # by node
     members: tuple[MemberRow, ...] = ()
     revision: int = 0  # the revision all members were hashed at
-    servers: tuple[str, ...] | None = None  # addresses at which API servers say that they serve
+    servers: tuple[str, ...] | None = None  # addresses of the API servers that hold a lease
 
     def status(self, node: str) -> MemberStatus:
-        """What the member of a node says, or that it was not asked."""
-        return self.statuses.get(node) or MemberStatus(error="not asked")
+        """Return the status of a node's member, with an error if it was not queried."""
+        return self.statuses.get(node) or MemberStatus(error="not queried")
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """All that was learnt in one reading; a fact that is absent is unknown, never healthy."""
+    """The state of a cluster at one moment. A missing fact is unknown, never healthy."""
 
     taken: float
     seconds: float
     plan: DesiredState
     nodes: dict[str, NodeFacts]
     etcd: EtcdFacts
-    endpoint: Probe | None = None  # /readyz as the API's clients see it; None without a CA to verify it against
+    endpoint: Probe | None = None  # /readyz through the API endpoint; None if no node returned the CA
 
     @cached_property
     def layout(self) -> Layout:
@@ -380,29 +378,26 @@ class Snapshot:
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """Those of the nodes, and of the members of an external etcd."""
+        """The names of the nodes and of external etcd members."""
         return tuple(dict.fromkeys((*self.nodes, *self.plan.external_etcd)))
 
     @cached_property
     def control_plane(self) -> Mapping[str, NodeFacts]:
-        """The control-plane nodes by name."""
         return {name: self.nodes[name] for name in self.plan.control_plane}
 
     @cached_property
     def load_balancers(self) -> Mapping[str, NodeFacts]:
-        """The load balancers by name."""
         return {name: self.nodes[name] for name in self.plan.load_balancers}
 
     @cached_property
     def workers(self) -> Mapping[str, NodeFacts]:
-        """The workers by name."""
         return {name: self.nodes[name] for name in self.plan.workers}
 
     @cached_property
     def kubelets(self) -> Mapping[str, NodeFacts]:
-        """The nodes that run Pods, or are to: all but load balancers, and a control plane that was installed alone.
+        """The nodes that should run Pods: all except load balancers and control-plane nodes without a kubelet.
 
-        A node of it that does not answer is taken to be as the others.
+        An unreachable control-plane node is assumed to be like the others.
         """
         hosts = {name: facts.host for name, facts in self.control_plane.items()}
         any_alone = any(host and host.without_kubelet for host in hosts.values())
@@ -410,7 +405,7 @@ class Snapshot:
         return {name: self.nodes[name] for name in (*self.control_plane, *self.workers) if name not in alone}
 
     def with_kubelets(self) -> "Snapshot":
-        """The same nodes, of which all are to run Pods."""
+        """Return this snapshot as if every control-plane node should have a kubelet."""
         nodes = {
             name: replace(facts, host=facts.host and replace(facts.host, without_kubelet=False))
             for name, facts in self.nodes.items()
@@ -419,16 +414,16 @@ class Snapshot:
 
     @cached_property
     def kube_nodes(self) -> Mapping[str, KubeNode] | None:
-        """The Nodes, as the first API server that answers has them."""
-        found = (facts.host.kube_nodes for facts in self.control_plane.values() if facts.host)
-        return next((nodes for nodes in found if nodes is not None), None)
+        """The Node objects from the first API server that responded."""
+        lists = (facts.host.kube_nodes for facts in self.control_plane.values() if facts.host)
+        return next((nodes for nodes in lists if nodes is not None), None)
 
     def machine_of(self, member: str) -> NodeFacts:
-        """What is known of a member's machine; of an external one, nothing."""
+        """Return the facts of a member's host. They are empty for an external member."""
         return NodeFacts(member, "etcd", "") if self.plan.external_etcd else self.nodes[member]
 
     def member_node(self, row: MemberRow) -> str:
-        """The node a member lives on, found by its peer address; "" for a stranger."""
+        """Find a member's node by its peer address. Return "" if it is not in the inventory."""
         if external := self.plan.external_etcd:
             return next((name for name, url in external.items() if url in row.client_urls), "")
         nodes = self.plan.by_address
@@ -439,7 +434,7 @@ ETCD_CLIENTS, ETCD_PEERS, ETCD_METRICS = 2379, 2380, 2381
 API_SERVER, CONTROLLER_MANAGER, SCHEDULER = 6443, 10257, 10259
 KUBELET, KUBELET_HEALTH, KUBE_PROXY_METRICS, KUBE_PROXY_HEALTH = 10250, 10248, 10249, 10256
 BALANCER_STATISTICS, BALANCER_METRICS, METRICS_RELAY = 8404, 8405, 10280
-# Listened to on the loopback only.
+# Ports that are served only on loopback.
 PRIVATE_PORTS = (
     *(ETCD_METRICS, CONTROLLER_MANAGER, SCHEDULER, BALANCER_STATISTICS),
     *(KUBELET_HEALTH, KUBE_PROXY_METRICS),
@@ -447,16 +442,16 @@ PRIVATE_PORTS = (
 
 
 def needed_ports(cluster: Cluster, node: Node) -> dict[int, str]:
-    """The ports a node's services will listen on, and whose they are."""
+    """List the ports that a node's services will listen on, with the name of each service."""
     relay = cluster.spec.cluster_metrics_relay
     if node.role == "load_balancer":
-        balancer = {cluster.endpoint.port: "the API endpoint", BALANCER_STATISTICS: "haproxy's statistics"}
-        return balancer | ({BALANCER_METRICS: "haproxy's metrics"} if relay else {})
-    kubelet = ({METRICS_RELAY: "the relay of metrics"} if relay else {}) | {
+        balancer = {cluster.endpoint.port: "the API endpoint", BALANCER_STATISTICS: "HAProxy statistics"}
+        return balancer | ({BALANCER_METRICS: "HAProxy metrics"} if relay else {})
+    kubelet = ({METRICS_RELAY: "the metrics relay"} if relay else {}) | {
         KUBELET: "the kubelet",
-        KUBELET_HEALTH: "the kubelet's health",
-        KUBE_PROXY_METRICS: "kube-proxy's metrics",
-        KUBE_PROXY_HEALTH: "kube-proxy's health",
+        KUBELET_HEALTH: "the kubelet's health endpoint",
+        KUBE_PROXY_METRICS: "kube-proxy metrics",
+        KUBE_PROXY_HEALTH: "kube-proxy's health endpoint",
     }
     if node.role == "worker":
         return kubelet
@@ -472,7 +467,7 @@ def needed_ports(cluster: Cluster, node: Node) -> dict[int, str]:
 
 @dataclass(frozen=True)
 class AccessProblem:
-    """Why a node could not be looked into: the check that names it, what happened and what to do."""
+    """Why a node could not be read: the ID of the failed check, a message, and a hint."""
 
     check: str
     text: str
@@ -490,13 +485,13 @@ class Interface:
 
     @cached_property
     def ips(self) -> frozenset[IPv4Address | IPv6Address]:
-        """Its addresses without their networks."""
+        """The interface's addresses, without prefix lengths."""
         return frozenset(ip_interface(address).ip for address in self.addresses)
 
 
 @dataclass(frozen=True)
 class Listener:
-    """A process that listens on a port a node's services need."""
+    """A process that listens on a port that the node needs."""
 
     address: str
     port: int
@@ -508,13 +503,13 @@ class Listener:
 
     @property
     def installed_by_cpkit(self) -> bool:
-        """Whether it runs from cpkit's own directory."""
+        """Whether the process runs a binary that cpkit installed."""
         return self.executable.startswith("/opt/cpkit/")
 
 
 @dataclass(frozen=True)
 class LeftoverUnit:
-    """A systemd unit that may be in the way."""
+    """A systemd unit that may conflict with the installation."""
 
     name: str
     active: bool
@@ -524,9 +519,9 @@ class LeftoverUnit:
 
 @dataclass(frozen=True)
 class ServedCluster:
-    """A cluster that a machine serves now; empty is what could not be found out."""
+    """The cluster that a host currently serves. Unknown values are empty."""
 
-    tool: str  # that made it
+    tool: str  # the tool that installed it
     version: str
     api: str  # the URL of its API
     authority: str  # SHA-256 of its CA
@@ -534,17 +529,17 @@ class ServedCluster:
 
 @dataclass(frozen=True)
 class DroppedForwards:
-    """A chain of the packet filter that drops forwarded packets, such as those of Pods."""
+    """A firewall chain that drops forwarded packets, including those of Pods."""
 
-    chain: str  # with its table, as nft names it
-    rule: str  # what drops them
-    passed: tuple[str, ...] = ()  # networks and interfaces that other rules of the table name
-    tool: str = ""  # that has made it: ufw, firewalld or docker
+    chain: str  # with its family and table, as in nft
+    rule: str  # the rule or policy that drops them
+    passed: tuple[str, ...] = ()  # networks and interfaces that the table's other rules match
+    tool: str = ""  # the firewall that created it: ufw, firewalld, or docker
 
 
 @dataclass(frozen=True)
 class MachineFacts:
-    """What the agent read on one node."""
+    """The result of the agent's `read_preflight`."""
 
     machine: str
     hostname: str
@@ -569,35 +564,35 @@ class MachineFacts:
     units: tuple[LeftoverUnit, ...]
     balancing_managed: bool
     balancing_in_use: bool
-    resolved: tuple[str, ...]  # addresses of the endpoint, as this node sees them
+    resolved: tuple[str, ...]  # the API endpoint's addresses, as this node resolves them
     serves: ServedCluster | None = None
     swap: bool = False
-    unified_cgroups: bool = True  # cgroup v2 alone
-    containerd: str = ""  # the version of the system's
+    unified_cgroups: bool = True  # only cgroup v2 is mounted
+    containerd: str = ""  # the version of the distribution's containerd
     runtime: Runtime = Runtime()
-    missing_modules: tuple[str, ...] = ()  # of the kernel
-    blocked_modules: tuple[str, ...] = ()  # those that the kernel has, and may not load
-    loopback_dns: str = ""  # the DNS server that only the machine itself reaches, if it names no other
+    missing_modules: tuple[str, ...] = ()  # kernel modules
+    blocked_modules: tuple[str, ...] = ()  # kernel modules that exist but cannot be loaded
+    loopback_dns: str = ""  # the loopback nameserver, if the host has no other
     issuers: dict[str, IssuerAnswer] = field(default_factory=dict)  # by URL
-    wildcards: tuple[str, ...] = ()  # search domains in which every name has an address
+    wildcards: tuple[str, ...] = ()  # search domains with a wildcard DNS record
     dropped_forwards: tuple[DroppedForwards, ...] = ()
-    pod_networks: tuple[str, ...] = ()  # configurations of the container runtime
-    clock: tuple[float, float] = (0.0, 0.0)  # the node's when the agent began and when it ended
+    pod_networks: tuple[str, ...] = ()  # CNI configuration files
+    clock: tuple[float, float] = (0.0, 0.0)  # the node's clock when the agent started and finished
 
     def interface_of(self, address: str) -> Interface | None:
-        """The interface that carries an address."""
+        """Find the interface that has an address."""
         wanted = ip_address(address)
-        return next((each for each in self.interfaces if wanted in each.ips), None)
+        return next((interface for interface in self.interfaces if wanted in interface.ips), None)
 
     @property
     def runs_etcd(self) -> bool:
-        """Whether cpkit's own etcd runs here now."""
-        return any(found.port == ETCD_CLIENTS and found.installed_by_cpkit for found in self.listeners)
+        """Whether an etcd that cpkit installed is running on the host."""
+        return any(listener.port == ETCD_CLIENTS and listener.installed_by_cpkit for listener in self.listeners)
 
 
 @dataclass(frozen=True)
 class Dial:
-    """One attempt to reach another node's port; `error` is empty when it worked."""
+    """A connection test to another node's port. `error` is empty if it succeeded."""
 
     node: str
     address: str
@@ -607,7 +602,7 @@ class Dial:
 
 @dataclass(frozen=True)
 class Fsync:
-    """Latency of write and fdatasync where etcd's data will be."""
+    """The latency of write and fdatasync on the disk that will hold etcd's data."""
 
     path: str
     count: int = 0
@@ -617,7 +612,7 @@ class Fsync:
 
 @dataclass(frozen=True)
 class VipProbe:
-    """Who answered for the VIP when a balancer asked."""
+    """Who responded when a load balancer probed the VIP."""
 
     address: str
     macs: tuple[str, ...] = ()
@@ -627,34 +622,33 @@ class VipProbe:
 
 @dataclass(frozen=True)
 class Measured:
-    """What could only be learnt by trying."""
+    """The results of the disk, port, and VIP tests on one node."""
 
     dials: tuple[Dial, ...]
-    busy: dict[int, str]  # ports that could not be opened for the others to dial
+    busy: dict[int, str]  # ports that could not be opened for the test, with the reason
     fsync: Fsync | None = None
     vip: VipProbe | None = None
 
 
 @dataclass(frozen=True)
 class NodeState:
-    """One node: its facts, or the trouble that kept them from us."""
+    """A node's preflight facts, or the reason that they could not be read."""
 
     node: Node
     trouble: AccessProblem | None = None
     clock: Clock | None = None
     facts: MachineFacts | None = None
     measured: Measured | None = None
-    unmeasured: str = ""  # why the measurements were lost
+    unmeasured: str = ""  # why the measurements failed
 
     @property
     def name(self) -> str:
-        """The node's name."""
         return self.node.name
 
 
 @dataclass(frozen=True)
 class PreflightSnapshot:
-    """Every node of a cluster at one moment. When `quick`, nothing was measured."""
+    """The preflight facts of all nodes. With `quick`, nothing was measured."""
 
     cluster: Cluster
     nodes: tuple[NodeState, ...]

@@ -1,4 +1,4 @@
-"""Read machines before a bootstrap, and measure what can only be learnt by trying."""
+"""Read hosts before a bootstrap, and measure their disks and network."""
 
 import re
 from collections.abc import Callable
@@ -44,12 +44,12 @@ Progress = Callable[[str], None]
 def collect_preflight(
     cluster: Cluster, *, quick: bool = False, progress: Progress = lambda _: None
 ) -> PreflightSnapshot:
-    """Read every node's facts, and unless `quick` measure disks and ports."""
+    """Read every node's facts. Unless `quick`, also measure disks and test ports."""
     progress(f"reading {len(cluster.nodes)} nodes")
-    found = fan_out(cluster.nodes, lambda node: read_machine(cluster, node), deadline=patience(cluster))
+    results = fan_out(cluster.nodes, lambda node: read_machine(cluster, node), deadline=patience(cluster))
     states = tuple(
         state if isinstance(state, NodeState) else NodeState(node, trouble=access_problem(state))
-        for node, state in zip(cluster.nodes, found.values(), strict=True)
+        for node, state in zip(cluster.nodes, results.values(), strict=True)
     )
     if not quick:
         progress(f"measuring disks and ports of {len(cluster.nodes)} nodes")
@@ -75,13 +75,13 @@ def read_machine(cluster: Cluster, node: Node) -> NodeState:
 
 
 def access_problem(error: CpkitError) -> AccessProblem:
-    """Name the check that an error belongs to."""
+    """Assign an error to the preflight check that reports it."""
     if isinstance(error, (HostKeyUnknown, HostKeyChanged)):
         check = "ssh.host-key"
     elif isinstance(error, AuthenticationFailed):
         check = "ssh.login"
     elif isinstance(error, SudoRefused):
-        # sudo-rs speaks of authentication.
+        # sudo-rs says "authentication" instead of "password".
         check = "become-password" if re.search("password|authentication", error.message, re.IGNORECASE) else "sudo"
     elif isinstance(error, PythonMissing):
         check = "python3"
@@ -91,17 +91,17 @@ def access_problem(error: CpkitError) -> AccessProblem:
 
 
 def _measure(cluster: Cluster, states: tuple[NodeState, ...]) -> tuple[NodeState, ...]:
-    # Each machine waits for the ports of those that begin later, which with many machines are seconds.
+    # Each host waits for the ports of those that start later, which takes seconds in a large cluster.
     wanted = measurements_for(cluster, states, seconds=max(DIAL_TIMEOUT, len(states) / 4))
 
     def measure_on(node: Node) -> Measured:
         with connect(node) as connection:
             return run_agent(connection, partial(measure, **wanted[node.name]), Measured, timeout=patience(cluster))
 
-    found = fan_out([node for node in cluster.nodes if node.name in wanted], measure_on, deadline=patience(cluster))
+    results = fan_out([node for node in cluster.nodes if node.name in wanted], measure_on, deadline=patience(cluster))
 
     def add(state: NodeState) -> NodeState:
-        measured = found.get(state.name)
+        measured = results.get(state.name)
         if isinstance(measured, CpkitError):
             return replace(state, unmeasured=f"the measurements failed: {measured}")
         return replace(state, measured=measured)
@@ -119,7 +119,7 @@ FSYNC_WRITES, FSYNC_SECONDS = 2000, 3.0
 
 
 def measurements_for(cluster: Cluster, states: tuple[NodeState, ...], *, seconds: float) -> dict[str, dict[str, Any]]:
-    """For each node that could be read: ports to open and to dial, disk to measure, VIP to ask for."""
+    """Plan the measurements for each readable node: ports to open and to test, the disk, and the VIP."""
     known = [(state, state.facts) for state in states if state.facts]
     return {
         state.name: {
@@ -131,8 +131,8 @@ def measurements_for(cluster: Cluster, states: tuple[NodeState, ...], *, seconds
     }
 
 
-def _dialled(caller: NodeState, target: NodeState) -> tuple[int, ...]:
-    """The ports of the target that the caller will need."""
+def _needed_by(caller: NodeState, target: NodeState) -> tuple[int, ...]:
+    """List the target's ports that the caller must reach."""
     if caller.name == target.name:
         return ()
     if caller.node.role == "control_plane":
@@ -144,7 +144,7 @@ def _network(
     state: NodeState, facts: MachineFacts, known: list[tuple[NodeState, MachineFacts]], seconds: float
 ) -> dict[str, Any]:
     callers = {
-        str(port): {other.name: _addresses(theirs) for other, theirs in known if port in _dialled(other, state)}
+        str(port): {other.name: _addresses(theirs) for other, theirs in known if port in _needed_by(other, state)}
         for port in PUBLIC_PORTS
         if port in _opened(facts)
     }
@@ -157,19 +157,19 @@ def _network(
             "coming_up": port in _coming_up(theirs),
         }
         for target, theirs in known
-        for port in _dialled(state, target)
+        for port in _needed_by(state, target)
     ]
     listen = {port: names for port, names in callers.items() if names}
     return {"listen": listen, "dial": dial, "seconds": seconds}
 
 
 def _opened(facts: MachineFacts) -> set[int]:
-    """Ports that the measurement opens on a node, because nothing else does."""
+    """Return the ports that the test opens on a node because nothing else listens on them."""
     return set(PUBLIC_PORTS) - {listener.port for listener in facts.listeners} - _coming_up(facts)
 
 
 def _coming_up(facts: MachineFacts) -> set[int]:
-    """Ports of services that an earlier run started: listened to by now or soon, and not for us to open."""
+    """Return the ports of services that an earlier run started. The test must not take them."""
     active = [unit.name for unit in facts.units if unit.active and unit.path.startswith("/etc/systemd/system/")]
     return {port for name in active for port in SERVING.get(name, ())}
 
@@ -180,7 +180,7 @@ def _addresses(facts: MachineFacts) -> list[str]:
 
 def _fsync(cluster: Cluster, facts: MachineFacts) -> dict[str, Any] | None:
     if facts.runs_etcd:
-        return None  # 2,000 writes would slow a running member down; health has etcd's own figures
+        return None  # 2,000 writes would slow down a running member, and health reports etcd's own metrics
     path = PurePosixPath(facts.disks["etcd"].path)
     if str(path) == cluster.spec.etcd_data_dir and not facts.etcd_data_mounted:
         path = path.parent  # the same disk
@@ -194,7 +194,7 @@ def _vip(cluster: Cluster, state: NodeState, facts: MachineFacts) -> dict[str, A
     wanted = cluster.spec.load_balancer_interface
     by_name = {interface.name: interface for interface in facts.interfaces}
     interface = by_name.get(wanted) if wanted else facts.interface_of(state.node.address)
-    near = interface is not None and any(vip in ip_interface(a).network for a in interface.addresses)
-    # Only IPv4 neighbours can be asked by ARP.
-    name = interface.name if interface and near and vip.version == 4 else ""
+    local = interface is not None and any(vip in ip_interface(cidr).network for cidr in interface.addresses)
+    # ARP works only for IPv4 addresses on the local network.
+    name = interface.name if interface and local and vip.version == 4 else ""
     return {"interface": name, "address": str(vip), "port": cluster.endpoint.port}

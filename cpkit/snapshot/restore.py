@@ -13,7 +13,7 @@ from cpkit.snapshot.model import Disk
 from cpkit.snapshot.remote import run_agent
 from cpkit.ssh import Connection, connect, fan_out
 
-RESTORE_READ_TIMEOUT = 30.0  # seconds for one node; it adds up the files of a large database
+RESTORE_READ_TIMEOUT = 30.0  # seconds per node; summing the file sizes of a large database takes time
 DONE, ABORTING = "done", "aborting"
 # As in playbooks/plugins/modules/cpkit_restore.py.
 RESTORE_STAGES = ("begun", "prepared", "held", "quiet", "switched", "committed", "started", "serving", DONE)
@@ -21,36 +21,36 @@ RESTORE_STAGES = ("begun", "prepared", "held", "quiet", "switched", "committed",
 
 @dataclass(frozen=True)
 class RestoreMarker:
-    """How far a restore has come on a node."""
+    """The progress of a restore on one node."""
 
     restore: str = ""
     backup: str = ""
     stage: str = ""
     aside: str = ""  # where the old data is
-    revision: int = 0  # that the restored data has
+    revision: int = 0  # of the restored data
     rejected: bool = False  # the restored data failed its check and no API server has used it
 
     @property
     def under_way(self) -> bool:
-        """Whether it was begun and is not over."""
+        """Whether the restore is unfinished."""
         return self.stage != DONE
 
     def reached(self, stage: str) -> bool:
-        """Whether it has come so far, or further."""
+        """Check whether the restore is at this stage or a later one."""
         return self.stage in RESTORE_STAGES and RESTORE_STAGES.index(self.stage) >= RESTORE_STAGES.index(stage)
 
 
 @dataclass(frozen=True)
 class RestoreFacts:
-    """One control-plane node; `error` says why it could not be asked."""
+    """The facts of one control-plane node, or an `error` if it could not be read."""
 
     error: str = ""
     hint: str = ""
     marker: RestoreMarker | None = None
-    cluster: str = ""  # the cluster it belongs to by its own account
-    digests: Mapping[str, str] = field(default_factory=dict)  # path -> SHA-256, empty for a file that is not there
+    cluster: str = ""  # the cluster name in the node's marker
+    digests: Mapping[str, str] = field(default_factory=dict)  # path -> SHA-256, empty for a missing file
     storage: EtcdStorage = field(default_factory=EtcdStorage)
-    other_database: str = ""  # what the running etcd has open, if that is not in the data directory
+    other_database: str = ""  # the running etcd's database, if it is outside the data directory
     duplicate_manifests: Mapping[str, str] = field(default_factory=dict)  # path -> component
     member: bool = False  # whether etcd has data here
     data_size: int = 0
@@ -61,13 +61,13 @@ class RestoreFacts:
 
     @property
     def lacking(self) -> bool:
-        """Whether it has not all that a control-plane node needs beside data: binaries, units, authorities and keys."""
+        """Whether the node lacks any of the binaries, units, CAs, or keys that the control plane needs."""
         files = all(digest for path, digest in self.digests.items() if path not in CA_KEYS)
         return not (self.error or (self.etcdutl and self.kubernetes and files))
 
 
 def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tuple[str, ...] = ()) -> RestoreFacts:
-    """Read where one node keeps etcd's data, its state, and the digests of these files."""
+    """Read the location and state of etcd's data on one node, and the digests of these files."""
     if not cluster.layout.managed:  # the encryption configuration may be at any path
         paths = tuple(path for path in paths if path != ENCRYPTION)
     static = cluster.layout.static_pods
@@ -81,14 +81,14 @@ def read_node_restore_facts(connection: Connection, cluster: Cluster, paths: tup
 
 
 def read_restore_facts(cluster: Cluster, paths: tuple[str, ...]) -> dict[str, RestoreFacts]:
-    """Read what a restore needs to know of every control-plane node, with the digests of these files."""
+    """Read the restore facts of every control-plane node, with the digests of these files."""
 
     def read(node: Node) -> RestoreFacts:
         with connect(node) as connection:
             return read_node_restore_facts(connection, cluster, paths)
 
-    found = fan_out(cluster.control_plane, read, deadline=RESTORE_READ_TIMEOUT + 5)
+    results = fan_out(cluster.control_plane, read, deadline=RESTORE_READ_TIMEOUT + 5)
     return {
-        name: each if isinstance(each, RestoreFacts) else RestoreFacts(error=each.message, hint=each.hint)
-        for name, each in found.items()
+        name: result if isinstance(result, RestoreFacts) else RestoreFacts(error=result.message, hint=result.hint)
+        for name, result in results.items()
     }

@@ -43,7 +43,7 @@ def test_a_file_that_is_too_large_is_not_read(server: Sshd, tmp_path: Path) -> N
 def test_a_node_with_too_many_certificates_is_refused() -> None:
     """Each is compared with each CA, so a few megabytes of them would take hours."""
     bundle = AUTHORITY.certificate_pem * MOST_CERTIFICATES
-    with pytest.raises(CpkitError, match=r"it has 501 certificates, most of them in /b\.crt"):
+    with pytest.raises(CpkitError, match=r"too many certificates \(501\), most of them in /b\.crt"):
         parse_certificates((Pem("/a.crt", AUTHORITY.certificate_pem), Pem("/b.crt", bundle)))
 
 

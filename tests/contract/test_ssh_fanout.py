@@ -48,7 +48,7 @@ def test_a_node_that_hangs_times_out_and_the_order_is_kept() -> None:
     release.set()
     assert time.monotonic() - start < 30
     assert list(found) == ["cp1", "cp2", "cp3"]
-    assert str(found["cp1"]) == "cp1: no result within 1 s"
+    assert str(found["cp1"]) == "cp1: timed out after 1 s"
     assert found["cp3"] == "cp3"
 
 

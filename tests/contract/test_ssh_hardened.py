@@ -205,7 +205,7 @@ def test_a_jump_host_that_is_down_is_asked_once(server: Sshd) -> None:
         ssh = replace(server.node().ssh, proxy_jump=f"127.0.0.1:{silent.getsockname()[1]}")
         nodes = [Node(f"wk{n}", "127.0.0.1", "worker", ssh) for n in range(10)]
         found = fan_out(nodes, lambda node: connect(node, timeout=3), deadline=20)
-    assert {str(error).partition(": no answer")[0] for error in found.values()} == {
+    assert {str(error).partition(": no response")[0] for error in found.values()} == {
         f"{node.name}: SSH to {ssh.proxy_jump} failed" for node in nodes
     }
 

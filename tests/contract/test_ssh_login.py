@@ -55,7 +55,7 @@ def test_a_closed_port_and_an_unknown_host_are_unreachable(server: Sshd) -> None
         connect(server.node(host="nowhere.invalid"))
 
 
-@pytest.mark.parametrize(("banner", "reason"), [(b"", "no answer"), (b"HTTP/1.1 400\r\n\r\n\0", "banner")])
+@pytest.mark.parametrize(("banner", "reason"), [(b"", "no response"), (b"HTTP/1.1 400\r\n\r\n\0", "banner")])
 def test_a_server_that_is_not_sshd_is_unreachable(server: Sshd, banner: bytes, reason: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -148,7 +148,7 @@ def test_a_server_that_has_locked_us_out_is_left_alone(server: Sshd) -> None:
                         peer.recv(4096)
 
         threading.Thread(target=refuse, daemon=True).start()
-        with pytest.raises(Unreachable, match="locked this address out") as caught:
+        with pytest.raises(Unreachable, match="blocking this address") as caught:
             connect(server.node(port=listener.getsockname()[1]))
     assert "PerSourcePenalties" in caught.value.hint
     assert len(asked) == 1
@@ -178,7 +178,7 @@ def encrypted(server: Sshd, tmp_path: Path) -> Path:
 
 
 def test_the_hint_for_an_encrypted_key_is_an_agent(server: Sshd, encrypted: Path) -> None:
-    with pytest.raises(AuthenticationFailed, match="locked: accepted, but encrypted") as caught:
+    with pytest.raises(AuthenticationFailed, match="locked: accepted, but protected") as caught:
         connect(server.node(key_file=encrypted))
     assert "ssh-add" in caught.value.hint
 
@@ -224,7 +224,7 @@ def test_a_failure_at_a_jump_host_names_it(server: Sshd, bastion: Sshd, home: Pa
         connect(server.node(proxy_jump=jump))
     (home / ".ssh/config").write_text(f"Host 127.0.0.1\n  IdentityFile {bastion.key}\n")
     bastion.pin(home / ".ssh/known_hosts")
-    with pytest.raises(Unreachable, match=r"cp1: SSH to 127\.0\.0\.1:\d+ failed: the jump host does not connect"):
+    with pytest.raises(Unreachable, match=r"cp1: SSH to 127\.0\.0\.1:\d+ failed: the jump host cannot forward"):
         connect(server.node(proxy_jump=jump, port=free_port()))
 
 

@@ -310,7 +310,7 @@ def test_nodes_with_different_new_cas_are_refused() -> None:
     assert host is not None
     assert host.rotation is not None
     other = replace(host.rotation, new={"etcd": "another"})
-    with pytest.raises(Refused, match="cp2: its new version of the etcd CA differs"):
+    with pytest.raises(Refused, match="cp2: the new version of the etcd CA differs"):
         plan_ca_rotation(with_host(snapshot, "cp2", rotation=other), ("etcd",))
 
 
