@@ -157,7 +157,7 @@ def test_a_working_policy_controller_is_not_reported(status: Raw | None) -> None
 
 
 CASES: list[tuple[str, str, str, str, Edit]] = [
-    ("api.issuers", "warn", "cp2", "https://a.example does not answer", issuer(problem="does not answer")),
+    ("api.issuers", "warn", "cp2", "https://a.example is unreachable", issuer(problem="is unreachable")),
     ("api.issuers", "warn", "cp2", "not trusted", issuer(problem="is not trusted", wrong=True)),
     ("node.policies", "warn", "cp1", "not enforced yet", enforcing()),
     ("node.policies", "warn", "wk1", "no rules", enforcing(rules=False)),

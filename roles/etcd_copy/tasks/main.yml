@@ -13,12 +13,16 @@
         dest: "{{ etcd_copy__uploaded }}"
         mode: "0755"
 
-- name: Check that the member has not started serving
+- name: Read the state of the etcd service
   ansible.builtin.command: systemctl show --value --property=ActiveState etcd # noqa: command-instead-of-module
   register: etcd_copy__service
   changed_when: false
-  failed_when: etcd_copy__service.stdout in ['active', 'reloading', '']
   when: etcd_copy_binary == ''
+
+- name: Refuse to stop a member that is serving
+  ansible.builtin.fail:
+    msg: etcd has started since the backup began
+  when: etcd_copy__service.stdout | default('') in ['active', 'reloading']
 
 # One transient unit pauses the member, copies its data, and resumes it. The unit also resumes the member and removes
 # the copy when it fails or stops, so an interrupted run leaves nothing behind.

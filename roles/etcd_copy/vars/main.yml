@@ -28,9 +28,10 @@ etcd_copy__after:
   - rm -rf {{ etcd_copy__dir }} {{ etcd_copy__uploaded }}
   - "{{ etcd_copy__commands.resume }}"
 
+# systemd-run does not expand specifiers, so a percent sign is not escaped as it is in a unit file.
 etcd_copy__argv:
   - [systemd-run, "--unit={{ etcd_copy__unit }}", --service-type=notify, --collect, --quiet]
   - [--property=TimeoutStartSec=6h, --property=RuntimeMaxSec=6h]
-  - "{{ ['--property=ExecStartPre='] | product(etcd_copy__before | flatten) | map('join') }}"
+  - "{{ ['--property=ExecStartPre='] | product(etcd_copy__before | flatten) | map('join') | map('replace', '%%', '%') }}"
   - "{{ ['--property=ExecStopPost='] | product(etcd_copy__after | flatten) | map('join') }}"
   - ["{{ etcd_copy__commands.binary }}", "--data-dir={{ etcd_copy__dir }}", "{{ etcd_copy_args }}"]
