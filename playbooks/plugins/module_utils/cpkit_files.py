@@ -134,7 +134,7 @@ def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
         elif source.is_file():
             status = source.stat()
             mode = f"{status.st_mode & 0o7777:o}"
-            entry = {"path": str(target), "content": source.read_text(), "mode": mode}
+            entry: dict[str, object] = {"path": str(target), "content": source.read_text(), "mode": mode}
             temporary = _stage(entry, (status.st_uid, status.st_gid))
             rename_synced(temporary, target)
 

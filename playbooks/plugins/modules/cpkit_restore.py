@@ -261,7 +261,7 @@ def _last(text: str) -> str:
 
 def drop_in(unit: str) -> Path:
     """Return the path of the drop-in that keeps a unit from starting by asserting its own absence."""
-    return UNITS / f"{unit}.service.d" / "cpkit-restore.conf"
+    return Path(UNITS, f"{unit}.service.d", "cpkit-restore.conf")
 
 
 def hold(units: tuple[str, ...]) -> bool:
@@ -466,7 +466,7 @@ class Restore:
         if self.marker.reached("committed"):
             return False
         self.marker.require("quiet")
-        changed = self.runs.stop(("etcd",))
+        changed: bool = self.runs.stop(("etcd",))
         if self.marker.reached("switched"):
             return changed
         self.data.switch()
