@@ -106,7 +106,7 @@ def run_unit(unit: Unit, deadline: float) -> str:
         "PATH": f"{binaries}{os.pathsep}{os.environ['PATH']}",
         "CPKIT_TEST_ROUND": str(unit.last.count if unit.last else 0),
     }
-    command = [binaries / "pytest", "-v", "--maxfail=3", "--durations=0", f"--junitxml={report}", unit.path]
+    command = [binaries / "pytest", "-v", "-rA", "--maxfail=3", "--durations=0", f"--junitxml={report}", unit.path]
     report.write_text("")  # pytest writes it when it ends, also after an interrupt
     with (LOGS / f"{unit.name}.log").open("w") as log:
         # In its own process group, so that it gets exactly one interrupt and can finish its teardown.

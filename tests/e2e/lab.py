@@ -18,9 +18,12 @@ from cpkit.paths import state_dir
 
 
 def run_cpkit(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[str]:
-    """Run the cpkit command."""
+    """Run the cpkit command, and add what a user would read to pytest's log."""
     command = [sys.executable, "-m", "cpkit", *words]
-    return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+    if not {"json", "kubeconfig"} & set(words):  # a kubeconfig contains a key
+        print(f"$ cpkit {' '.join(words)}\n{done.stderr}{done.stdout}")
+    return done
 
 
 TIMEOUT = 3600.0  # seconds; far more than any change takes on a slow machine
