@@ -22,7 +22,7 @@ def run_cpkit(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[
     command = [sys.executable, "-m", "cpkit", *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
     if not {"json", "kubeconfig"} & set(words):  # a kubeconfig contains a key
-        print(f"$ cpkit {' '.join(words)}\n{done.stderr}{done.stdout}")
+        sys.stdout.write(f"$ cpkit {' '.join(words)}\n{done.stderr}{done.stdout}\n")
     return done
 
 
