@@ -7,9 +7,9 @@ import typer
 from typer.completion import get_completion_script  # type: ignore[attr-defined]
 
 from cpkit import __version__
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, new_app
 from cpkit.cli.console import echo
-from cpkit.cli.options import OutputOption
 
 completion_app = new_app()
 
@@ -35,7 +35,7 @@ version_app = new_app()
 
 
 @version_app.command(epilog=examples("cpkit version", "cpkit version -o json"))
-def version(output: OutputOption = "table") -> None:
+def version(output: opt.Output = "table") -> None:
     """Print the cpkit version, and the newest known patch release of each Kubernetes minor version."""
     from cpkit.versions import version_table
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, new_app
-from cpkit.cli.console import OutputFormat, echo, print_json, print_result, run_view
-from cpkit.cli.options import OutputOption
+from cpkit.cli.console import OutputFormat, echo, print_json, print_page, print_result, run_view
 from cpkit.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def fetch(
     only: OnlyOption = None,
     image: ImagesOption = [],  # noqa: B006
     inventory: ClusterOption = "",
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Download binaries into the cache and verify their checksums.
 
@@ -73,23 +73,22 @@ def fetch(
 
 
 @artifacts_app.command("list", epilog=examples("cpkit artifacts list -o json"))
-def list_(output: OutputOption = "table") -> None:
+def list_(output: opt.Output = "table") -> None:
     """List cached binaries and their sources."""
     from cpkit.binaries.cache import Cache
     from cpkit.output.artifacts import cache_page, entry_json
-    from cpkit.output.terminal import Terminal
 
     cache = Cache.default()
     entries = [entry for target in cache.targets() if (entry := cache.read(target))]
     if output == "json":
         print_json([entry_json(entry) for entry in entries])
     else:
-        Terminal().print(cache_page(entries), soft_wrap=True)
+        print_page(cache_page(entries), soft_wrap=True)
 
 
 @artifacts_app.command(epilog=examples("cpkit artifacts verify", "cpkit artifacts verify --drop"))
 def verify(
-    output: OutputOption = "table",
+    output: opt.Output = "table",
     drop: Annotated[bool, typer.Option("--drop", help="Remove damaged binaries from the cache.")] = False,
 ) -> None:
     """Verify the checksums of all cached binaries.
@@ -135,7 +134,7 @@ def export(
     only: OnlyOption = None,
     image: ImagesOption = [],  # noqa: B006
     inventory: ClusterOption = "",
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Export a bundle for air-gapped installation.
 

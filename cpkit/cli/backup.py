@@ -10,22 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from cpkit.cli.backup_options import (
-    AllowUnencryptedOption,
-    IdentityOption,
-    NameArgument,
-    PassphraseFileOption,
-    RecipientOption,
-    StoreOption,
-    decryption_wanted,
-    encryption_wanted,
-    key_for,
-    store_location_of,
-    trust_of,
-)
+from cpkit.cli import options as opt
+from cpkit.cli.backup_options import decryption_wanted, encryption_wanted, key_for, store_location_of, trust_of
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
-from cpkit.cli.options import AskBecomePassOption, DryRunOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import CpkitError, Exit, UsageError
 
 if TYPE_CHECKING:
@@ -69,17 +57,17 @@ backup_app = new_app("Create, list, verify, and prune backups.")
     ),
 )
 def take(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    store: StoreOption = "",
-    recipient: RecipientOption = None,
+    store: opt.Store = "",
+    recipient: opt.Recipient = None,
     recipients_file: Annotated[
         Path | None, typer.Option("--recipients-file", "-R", help="Encrypt to the public keys in a file, one per line.")
     ] = None,
     passphrase: Annotated[
         bool, typer.Option("--passphrase", "-p", help="Prompt for a passphrase and encrypt with it.")
     ] = False,
-    passphrase_file: PassphraseFileOption = None,
+    passphrase_file: opt.PassphraseFile = None,
     no_encrypt: Annotated[
         bool, typer.Option("--no-encrypt", help="Do not encrypt the backup, and omit the cluster's private keys.")
     ] = False,
@@ -89,8 +77,8 @@ def take(
     member: Annotated[
         str, typer.Option("--member", metavar="NODE", help="Take the snapshot from this etcd member.")
     ] = "",
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Back up etcd, the PKI, the encryption keys, the API server configuration, and the inventory.
 
@@ -123,11 +111,11 @@ def take(
     name="list", epilog=examples("cpkit backup list -i prod", "cpkit backup list --store /srv/backups -o json")
 )
 def list_(
-    inventory: InventoryOption = "",
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
+    store: opt.Store = "",
     everything: AllOption = False,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """List backups, newest first, and files left by interrupted uploads."""
     from cpkit.backup.catalog import read_catalog
@@ -143,11 +131,11 @@ def list_(
 
 @backup_app.command(epilog=examples("cpkit backup show latest -i prod", "cpkit backup show latest -i prod -o json"))
 def show(
-    name: NameArgument,
-    inventory: InventoryOption = "",
+    name: opt.BackupArgument,
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
-    output: OutputOption = "table",
+    store: opt.Store = "",
+    output: opt.Output = "table",
 ) -> None:
     """Show a backup's metadata without decrypting it."""
     from cpkit.backup.catalog import find_backup
@@ -169,17 +157,17 @@ def show(
     )
 )
 def verify(
-    name: NameArgument = "",
-    inventory: InventoryOption = "",
+    name: opt.BackupArgument = "",
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
+    store: opt.Store = "",
     everything: AllOption = False,
-    identity: IdentityOption = None,
-    passphrase_file: PassphraseFileOption = None,
-    allow_unencrypted: AllowUnencryptedOption = False,
+    identity: opt.Identity = None,
+    passphrase_file: opt.PassphraseFile = None,
+    allow_unencrypted: opt.AllowUnencrypted = False,
     drill: Annotated[bool, typer.Option("--drill", help="Also run a restore drill on this machine.")] = False,
     scratch: ScratchOption = None,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Decrypt a backup and verify all checksums, including etcd's own.
 
@@ -239,15 +227,15 @@ def verify(
     ),
 )
 def open_(
-    name: NameArgument,
-    inventory: InventoryOption = "",
+    name: opt.BackupArgument,
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
-    identity: IdentityOption = None,
-    passphrase_file: PassphraseFileOption = None,
-    allow_unencrypted: AllowUnencryptedOption = False,
+    store: opt.Store = "",
+    identity: opt.Identity = None,
+    passphrase_file: opt.PassphraseFile = None,
+    allow_unencrypted: opt.AllowUnencrypted = False,
     scratch: ScratchOption = None,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Serve a backup locally, so that you can inspect it and copy objects with kubectl.
 
@@ -285,9 +273,9 @@ def open_(
     )
 )
 def prune(
-    inventory: InventoryOption = "",
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
+    store: opt.Store = "",
     keep_last: Annotated[int | None, typer.Option(min=0, help="Keep the N newest backups.")] = None,
     keep_daily: Annotated[
         int | None, typer.Option(min=0, help="Keep N daily backups (the newest of each day).")
@@ -298,9 +286,9 @@ def prune(
     keep_monthly: Annotated[
         int | None, typer.Option(min=0, help="Keep N monthly backups (the newest of each month).")
     ] = None,
-    dry_run: DryRunOption = False,
-    yes: YesOption = False,
-    output: OutputOption = "table",
+    dry_run: opt.DryRun = False,
+    yes: opt.Yes = False,
+    output: opt.Output = "table",
 ) -> None:
     """Delete backups outside the retention policy, and files left by interrupted uploads.
 
@@ -338,15 +326,15 @@ def prune(
 
 @backup_app.command(epilog=examples("cpkit backup delete prod-20310506T070809Z-r4711 -i prod"))
 def delete(
-    name: NameArgument,
-    inventory: InventoryOption = "",
+    name: opt.BackupArgument,
+    inventory: opt.Inventory = "",
     *,
-    store: StoreOption = "",
+    store: opt.Store = "",
     ignore_not_found: Annotated[
         bool, typer.Option("--ignore-not-found", help="Succeed if the backup does not exist.")
     ] = False,
-    yes: YesOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    output: opt.Output = "table",
 ) -> None:
     """Delete one backup.
 
@@ -376,7 +364,7 @@ def delete(
 
 @backup_app.command(epilog=examples("cpkit backup key ~/backup.key"))
 def key(
-    file: Annotated[Path, typer.Argument(help="File to create for the private key.")], output: OutputOption = "table"
+    file: Annotated[Path, typer.Argument(help="File to create for the private key.")], output: opt.Output = "table"
 ) -> None:
     """Generate a key pair for encrypting backups.
 

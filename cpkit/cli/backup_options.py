@@ -1,13 +1,10 @@
-"""Options for backup locations and keys, shared by every command that takes or reads a backup."""
+"""Turn options into backup locations and keys, for every command that takes or reads a backup."""
 
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
-
-from cpkit.cli import complete
 from cpkit.cli.console import echo, read_secret
 from cpkit.errors import UsageError
 
@@ -18,35 +15,6 @@ if TYPE_CHECKING:
     from cpkit.inventory.spec import ClusterSpec
 
 
-NameArgument = Annotated[
-    str, typer.Argument(metavar="BACKUP", help="Backup name, or `latest`.", autocompletion=complete.backups)
-]
-StoreOption = Annotated[
-    str,
-    typer.Option(
-        "--store",
-        "-s",
-        metavar="STORE",
-        help="Backup location: a directory, sftp://user@host/path, or s3://bucket/prefix?endpoint=URL. "
-        "Defaults to backup_store in the inventory.",
-    ),
-]
-RecipientOption = Annotated[
-    list[str] | None,
-    typer.Option("--recipient", "-r", metavar="age1…", help="Encrypt to this public key. Can be repeated."),
-]
-PassphraseFileOption = Annotated[
-    Path | None, typer.Option("--passphrase-file", help="Read the passphrase from the first line of this file.")
-]
-IdentityOption = Annotated[
-    Path | None, typer.Option("--identity", "-I", metavar="FILE", help="Private key file for decrypting backups.")
-]
-AllowUnencryptedOption = Annotated[
-    bool, typer.Option("--allow-unencrypted", help="Accept an unencrypted backup even though a key was given.")
-]
-LostOption = Annotated[
-    list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Nodes that are permanently lost.")
-]
 PASSPHRASE_LENGTH = 8
 
 

@@ -6,20 +6,9 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
-from cpkit.cli.console import confirm_by_name, confirm_with, echo, print_result, run_view
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    ConfirmOption,
-    DryRunOption,
-    IgnoreOption,
-    InventoryOption,
-    KubeconfigOption,
-    MergeOption,
-    OutputOption,
-    YesOption,
-    split_names,
-)
+from cpkit.cli.console import confirm_by_name, confirm_with, echo, print_page, print_result, run_view
 
 preflight_app = new_app()
 
@@ -28,11 +17,11 @@ preflight_app = new_app()
     epilog=examples("cpkit preflight -i prod", "cpkit preflight -i prod --ignore memory,cpu -o json")
 )
 def preflight(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    ignore: IgnoreOption = None,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ignore: opt.Ignore = None,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Check that hosts are ready for bootstrap, and suggest fixes.
 
@@ -43,15 +32,14 @@ def preflight(
     """
     from cpkit.health.preflight_report import run_preflight
     from cpkit.output.preflight import preflight_json, preflight_page
-    from cpkit.output.terminal import Terminal
 
     cluster = load_cluster(inventory, ask_become_pass, "bootstrap")
     with run_view() as view:
-        report = run_preflight(cluster, ignore=split_names(ignore), progress=view.status)
+        report = run_preflight(cluster, ignore=opt.split_names(ignore), progress=view.status)
     if output == "json":
         echo(json.dumps(preflight_json(report), indent=2, ensure_ascii=False))
     else:
-        Terminal().print(preflight_page(report))
+        print_page(preflight_page(report))
     raise typer.Exit(report.exit_code)
 
 
@@ -66,22 +54,22 @@ bootstrap_app = new_app()
     )
 )
 def bootstrap(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
     diff: Annotated[bool, typer.Option("--diff", help="Show a diff of every file, except secrets.")] = False,
-    ignore: IgnoreOption = None,
-    kubeconfig: KubeconfigOption = None,
-    merge: MergeOption = False,
+    ignore: opt.Ignore = None,
+    kubeconfig: opt.Kubeconfig = None,
+    merge: opt.Merge = False,
     kubelets: Annotated[
         bool,
         typer.Option(
             "--kubelets", help="Add kubelets to a control plane that an earlier release installed without them."
         ),
     ] = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Create a highly available cluster.
 
@@ -93,7 +81,7 @@ def bootstrap(
     from cpkit.output.bootstrap import bootstrap_summary
 
     cluster = load_cluster(inventory, ask_become_pass, "bootstrap")
-    options = BootstrapOptions(split_names(ignore), dry_run, diff, kubeconfig, merge, kubelets)
+    options = BootstrapOptions(opt.split_names(ignore), dry_run, diff, kubeconfig, merge, kubelets)
     with run_view(output) as view:
         result = bootstrap(cluster, options, view, confirm=confirm_with(view, yes=yes))
     fields = {"changed": result.changed, "seconds": result.seconds, "availability": result.availability}
@@ -114,16 +102,16 @@ reset_app = new_app()
     )
 )
 def reset(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    no_backup: Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")] = False,
+    no_backup: opt.NoBackup = False,
     lost: Annotated[
         list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Unreachable nodes to skip.")
     ] = None,
-    confirm: ConfirmOption = "",
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    confirm: opt.Confirm = "",
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Take a backup, then tear down the cluster.
 
@@ -137,7 +125,7 @@ def reset(
     cluster = load_cluster(inventory, ask_become_pass, "reset")
     wanted = not no_backup and not dry_run and bool(cluster.spec.backup_store)
     key = encryption_wanted(cluster.spec.backup_recipients) if wanted else None
-    options = ResetOptions(no_backup, split_names(lost), key, dry_run)
+    options = ResetOptions(no_backup, opt.split_names(lost), key, dry_run)
     with run_view(output) as view:
         result = reset(cluster, options, view, confirm=confirm_by_name(view, cluster.name, confirm))
     text = reset_summary(inventory, cluster.name, result)

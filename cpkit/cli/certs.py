@@ -5,18 +5,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import OutputFormat, confirm_with, echo, print_result, run_view
-from cpkit.cli.options import (
-    AllowDegradedOption,
-    AskBecomePassOption,
-    DryRunOption,
-    InventoryOption,
-    MergeOption,
-    OutputOption,
-    YesOption,
-    split_names,
-)
 from cpkit.errors import Exit, UsageError, require_known
 
 if TYPE_CHECKING:
@@ -38,9 +29,9 @@ certs_app = new_app()
     )
 )
 def certs(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
     wide: Annotated[
         bool, typer.Option("--wide", help="List every file with its subject, SANs, and serial number.")
     ] = False,
@@ -56,7 +47,7 @@ def certs(
             show_default="20, or 1 per node if that is more",
         ),
     ] = None,
-    ask_become_pass: AskBecomePassOption = False,
+    ask_become_pass: opt.AskBecomePass = False,
 ) -> None:
     """List certificates, CAs, kubeconfigs, and keys, with their expiration dates and the services that use them.
 
@@ -99,7 +90,7 @@ rotate_certs_app = new_app()
     ),
 )
 def rotate_certs(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     everything: Annotated[bool, typer.Option("--all", "-a", help="Renew all certificates.")] = False,
     only: Annotated[
@@ -128,9 +119,9 @@ def rotate_certs(
             show_default="pause while nodes or Pods need them",
         ),
     ] = None,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    allow_degraded: AllowDegradedOption = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    allow_degraded: opt.AllowDegraded = False,
     recover_expired: Annotated[
         bool,
         typer.Option("--recover-expired", help="Recover from expired certificates by renewing on all nodes at once."),
@@ -146,9 +137,9 @@ def rotate_certs(
     kubeconfig: Annotated[
         Path | None, typer.Option(help="Write a new admin kubeconfig to this path afterward.", show_default=False)
     ] = None,
-    merge: MergeOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    merge: opt.Merge = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Renew certificates that expire soon or no longer match the inventory.
 
@@ -172,7 +163,7 @@ def rotate_certs(
     from cpkit.operations.rotate_ca import RotateCaOptions
     from cpkit.pki.leaves import Renewal
 
-    names, cas = split_names(only), _selected_cas(split_names(ca), service_account=service_account)
+    names, cas = opt.split_names(only), _selected_cas(opt.split_names(ca), service_account=service_account)
     selected = bool(everything or only or days is not None)
     _refuse_contradictions(cas, pause, csr_dir, selected=selected, recover=recover_expired)
     operation: Operation = "external-ca" if csr_dir else "rotate-ca" if cas else "rotate-certs"

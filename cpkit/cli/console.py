@@ -11,6 +11,8 @@ import typer
 from cpkit.errors import Interrupted, Refused, UsageError, visible
 
 if TYPE_CHECKING:
+    from rich.console import RenderableType
+
     from cpkit.output.progress import JsonView, TextView
     from cpkit.runs.run import Confirm
 
@@ -25,6 +27,13 @@ def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
 
 def print_json(document: object) -> None:
     echo(json.dumps(document, indent=2, default=str))
+
+
+def print_page(page: "RenderableType", *, soft_wrap: bool = False) -> None:
+    """Print tables and styled text. With `soft_wrap`, long lines are left for the terminal to wrap."""
+    from cpkit.output.terminal import Terminal
+
+    Terminal().print(page, soft_wrap=soft_wrap)
 
 
 def sudo_password(ask: bool) -> str:

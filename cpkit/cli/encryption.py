@@ -4,10 +4,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from cpkit.cli.backup_options import RecipientOption, StoreOption
+from cpkit.cli import options as opt
+from cpkit.cli.backup_options import encryption_wanted, store_location_of
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
-from cpkit.cli.options import AskBecomePassOption, DryRunOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import Exit
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ encryption_app = new_app("Inspect or rotate the key that encrypts Secrets in etc
     ),
 )
 def status_(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Show the encryption keys on each node.
 
@@ -55,17 +55,17 @@ def status_(
     )
 )
 def rotate(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    store: StoreOption = "",
-    recipient: RecipientOption = None,
+    store: opt.Store = "",
+    recipient: opt.Recipient = None,
     no_backup: Annotated[
         bool, typer.Option("--no-backup", help="Remove the old key without taking a new backup.")
     ] = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Rotate the encryption key and re-encrypt all encrypted objects, without restarts.
 
@@ -74,7 +74,6 @@ def rotate(
 
     To resume an interrupted run, run the same command again. It continues with the same new key.
     """
-    from cpkit.cli.backup_options import encryption_wanted, store_location_of
     from cpkit.operations.rotate_encryption_key import EncryptionOptions, format_key_plan, rotate_encryption_key
     from cpkit.output.encryption import key_rotation_summary
     from cpkit.output.results import DRY_RUN

@@ -6,18 +6,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cpkit.cli import complete
-from cpkit.cli.backup_options import IdentityOption, LostOption, PassphraseFileOption, StoreOption, store_location_of
+from cpkit.cli import options as opt
+from cpkit.cli.backup_options import store_location_of
 from cpkit.cli.command import examples, load_cluster, new_app
-from cpkit.cli.console import confirm_by_name, confirm_on_terminal, confirm_with, print_json, print_result, run_view
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    ConfirmOption,
-    DryRunOption,
-    IgnoreOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    split_names,
+from cpkit.cli.console import (
+    confirm_by_name,
+    confirm_on_terminal,
+    confirm_with,
+    print_json,
+    print_page,
+    print_result,
+    run_view,
 )
 from cpkit.errors import Exit, UsageError, require_known
 
@@ -39,20 +38,19 @@ cpkit queries each member over SSH with its node's certificate, so inspection wo
     epilog=examples("cpkit etcd compact -i prod --keep 1000", "cpkit etcd compact -i prod --revision 4711")
 )
 def compact(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     keep: Annotated[int | None, typer.Option(min=0, help="Keep the N newest revisions.")] = None,
     revision: Annotated[int | None, typer.Option(min=1, help="Compact the history before this revision.")] = None,
-    yes: YesOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Compact the etcd history, and wait until every member has finished.
 
     The API server already compacts every 5 minutes. Clients that watch from a compacted revision must relist.
     """
-    from cpkit.operations import etcd_maintenance
-    from cpkit.operations.etcd_maintenance import etcd_change
+    from cpkit.operations import etcd_maintenance as maintenance
 
     if (keep is None) == (revision is None):
         raise UsageError("pass either --keep N or --revision N")
@@ -60,9 +58,9 @@ def compact(
     cluster = load_cluster(inventory, ask_become_pass)
     view = run_view(output)
     confirm_with(view, yes=yes)(f"This compacts etcd's history {what}.")
-    with view, etcd_change(cluster, "etcd-compact", view) as change:
+    with view, maintenance.etcd_change(cluster, "etcd-compact", view) as change:
         with change.step("Compact"):
-            result = etcd_maintenance.compact_history(change.members, revision=revision, keep=keep or 0)
+            result = maintenance.compact_history(change.members, revision=revision, keep=keep or 0)
         change.run.report(compaction=asdict(result))
     text = (
         f"The history now starts at revision {result.revision}."
@@ -80,7 +78,7 @@ def compact(
     )
 )
 def defrag(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     only: Annotated[
         list[str] | None, typer.Option("--only", metavar="NODE[,NODE]", help="Defragment only these members.")
@@ -91,10 +89,10 @@ def defrag(
             "--force", help="Also defragment members that would free little space. Health checks still apply."
         ),
     ] = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Defragment the etcd database, one member at a time, with the leader last.
 
@@ -103,22 +101,21 @@ def defrag(
     """
     from cpkit.change.members import members_over_ssh
     from cpkit.health.etcd import MIB
-    from cpkit.operations import etcd_maintenance
-    from cpkit.operations.etcd_maintenance import etcd_change
+    from cpkit.operations import etcd_maintenance as maintenance
 
     cluster = load_cluster(inventory, ask_become_pass)
     view = run_view(output)
-    options = etcd_maintenance.DefragOptions(force, split_names(only))
-    planned = etcd_maintenance.plan_defragmentation(members_over_ssh(cluster).look(), options)
+    options = maintenance.DefragOptions(force, opt.split_names(only))
+    planned = maintenance.plan_defragmentation(members_over_ssh(cluster).look(), options)
     if dry_run or not planned.wanted:
         print_result(output, planned.words(), plan=asdict(planned), done=[])
-        etcd_maintenance.refuse_obstacles(planned)
+        maintenance.refuse_obstacles(planned)
         return
-    etcd_maintenance.refuse_obstacles(planned)
+    maintenance.refuse_obstacles(planned)
     confirm_with(view, yes=yes)(planned.words())
-    with view, etcd_change(cluster, "etcd-defrag", view) as change:
+    with view, maintenance.etcd_change(cluster, "etcd-defrag", view) as change:
         with change.step("Defragment"):
-            done = etcd_maintenance.defragment_members(change.members, planned, options, view)
+            done = maintenance.defragment_members(change.members, planned, options, view)
         change.run.report(plan=asdict(planned), done=[asdict(member) for member in done])
     freed = sum(member.before - member.after for member in done) / MIB
     print_result(output, f"{freed:.1f} MiB freed.", plan=asdict(planned), done=[asdict(member) for member in done])
@@ -128,24 +125,27 @@ def defrag(
     epilog=examples("cpkit etcd recover-space -i prod --dry-run", "cpkit etcd recover-space -i prod --yes")
 )
 def recover_space(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Recover from a NOSPACE alarm, when etcd rejects writes because its database has reached the quota.
 
     cpkit compacts the entire history, defragments one member at a time, disarms the alarm, and tests a write. The alarm
     stays raised if the live data alone fills the quota. If there is no alarm, cpkit only tests a write.
     """
-    from cpkit.operations.etcd_maintenance import etcd_change, recover_space
+    from cpkit.operations import etcd_maintenance as maintenance
 
     cluster = load_cluster(inventory, ask_become_pass)
-    with run_view(output) as view, etcd_change(cluster, "etcd-recover-space", view, dry_run=dry_run) as change:
+    with (
+        run_view(output) as view,
+        maintenance.etcd_change(cluster, "etcd-recover-space", view, dry_run=dry_run) as change,
+    ):
         confirm = confirm_with(view, yes=yes)
-        result = recover_space(change.members, view, change.step, confirm=confirm, dry_run=dry_run)
+        result = maintenance.recover_space(change.members, view, change.step, confirm=confirm, dry_run=dry_run)
         change.run.report(**asdict(result), dry_run=dry_run)
     text = "Nothing was changed." if dry_run else f"etcd accepts writes: tested at revision {result.written}."
     print_result(output, text, **asdict(result))
@@ -158,17 +158,17 @@ def recover_space(
     )
 )
 def recover(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    store: StoreOption = "",
-    identity: IdentityOption = None,
-    passphrase_file: PassphraseFileOption = None,
-    lost: LostOption = None,
-    ignore: IgnoreOption = None,
-    confirm: ConfirmOption = "",
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    store: opt.Store = "",
+    identity: opt.Identity = None,
+    passphrase_file: opt.PassphraseFile = None,
+    lost: opt.Lost = None,
+    ignore: opt.Ignore = None,
+    confirm: opt.Confirm = "",
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Recover from permanent quorum loss by rebuilding etcd from its most up-to-date member.
 
@@ -189,9 +189,9 @@ def recover(
         store_location_of(store, cluster.spec),
         encrypt_with,
         decrypt_with,
-        split_names(lost),
+        opt.split_names(lost),
         dry_run,
-        split_names(ignore),
+        opt.split_names(ignore),
     )
     with run_view(output) as view:
         ask = confirm_by_name(view, cluster.name, confirm)
@@ -223,15 +223,14 @@ CODES = "Exit codes: 0 healthy, 3 unhealthy, 4 unknown."
 
 @etcd_app.command(epilog=examples("cpkit etcd members -i prod", "cpkit etcd members -i prod -o json", note=CODES))
 def members(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """List etcd members with their node, role, version, and database quota usage."""
     from cpkit.health.checks import exit_code, judge
     from cpkit.output.etcd import members_json, members_page
-    from cpkit.output.terminal import Terminal
     from cpkit.snapshot.collect import collect
 
     snapshot = collect(load_cluster(inventory, ask_become_pass))
@@ -239,18 +238,18 @@ def members(
     if output == "json":
         print_json(members_json(snapshot, findings))
     else:
-        Terminal().print(members_page(snapshot, findings))
+        print_page(members_page(snapshot, findings))
     raise typer.Exit(exit_code(findings))
 
 
 @etcd_app.command(epilog=examples("cpkit etcd alarms -i prod", "cpkit etcd alarms -i prod --disarm", note=CODES))
 def alarms(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     disarm: Annotated[bool, typer.Option("--disarm", help="Disarm the alarms, unless their cause persists.")] = False,
-    yes: YesOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """List active etcd alarms.
 
@@ -258,21 +257,20 @@ def alarms(
     """
     from cpkit.change.members import members_over_ssh
     from cpkit.health.quorum import membership
-    from cpkit.operations import etcd_maintenance
-    from cpkit.operations.etcd_maintenance import etcd_change
+    from cpkit.operations import etcd_maintenance as maintenance
 
     cluster = load_cluster(inventory, ask_become_pass)
     complete = True
     if disarm:
         confirm_on_terminal("This disarms etcd's alarms, unless their cause persists.", yes=yes)
-        with run_view(output) as view, etcd_change(cluster, "etcd-disarm", view) as change:
+        with run_view(output) as view, maintenance.etcd_change(cluster, "etcd-disarm", view) as change:
             with change.step("Disarm the alarms"):
-                raised = etcd_maintenance.disarm_alarms(change.members)
+                raised = maintenance.disarm_alarms(change.members)
             change.run.report(disarmed=[asdict(alarm) for alarm in raised])
     else:
         members = members_over_ssh(cluster)
         snapshot = members.look()
-        raised = etcd_maintenance.read_alarms(members, snapshot)
+        raised = maintenance.read_alarms(members, snapshot)
         complete = membership(snapshot).has_quorum  # without quorum, each member reports only its own alarms
     listed = "\n".join(f"{alarm.kind} on {alarm.node}{' disarmed' if disarm else ''}" for alarm in raised)
     nothing = "No active alarms." if complete else "No reachable member reports an alarm, but etcd has no quorum."
@@ -287,22 +285,21 @@ def move_leader(
     to: Annotated[
         str, typer.Argument(metavar="NODE", help="The member to make leader.", autocompletion=complete.nodes)
     ],
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    yes: YesOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Transfer etcd leadership to another voting member."""
-    from cpkit.operations import etcd_maintenance
-    from cpkit.operations.etcd_maintenance import etcd_change
+    from cpkit.operations import etcd_maintenance as maintenance
 
     cluster = load_cluster(inventory, ask_become_pass)
     require_known([to], cluster.members, "an etcd member")
     confirm_on_terminal(f"This makes {to} the etcd leader. In-flight writes may fail.", yes=yes)
-    with run_view(output) as view, etcd_change(cluster, "etcd-move-leader", view) as change:
+    with run_view(output) as view, maintenance.etcd_change(cluster, "etcd-move-leader", view) as change:
         with change.step(f"Move leadership to {to}"):
-            moved = etcd_maintenance.move_leader(change.members, to)
+            moved = maintenance.move_leader(change.members, to)
         change.run.report(handover=asdict(moved))
     text = (
         f"{to} is already the leader."

@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from cpkit.cli import complete
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
-from cpkit.cli.console import echo, print_json
-from cpkit.cli.options import AllowDegradedOption, AskBecomePassOption, InventoryOption, OutputOption, split_names
+from cpkit.cli.console import echo, print_json, print_page
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:
@@ -32,7 +31,7 @@ HEALTH_EXAMPLES = examples(
 
 @health_app.command(epilog=HEALTH_EXAMPLES)
 def health(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     output: Annotated[HealthFormat, typer.Option("--output", "-o", help="Output format.")] = "table",
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")] = False,
@@ -46,7 +45,7 @@ def health(
             show_default="20, or 1 per node if that is more",
         ),
     ] = None,
-    ask_become_pass: AskBecomePassOption = False,
+    ask_become_pass: opt.AskBecomePass = False,
 ) -> None:
     """Check every node, and report whether the cluster is healthy.
 
@@ -54,6 +53,8 @@ def health(
     read is reported as unknown, which does not count as healthy.
     """
     from cpkit.health.checks import exit_code, judge
+    from cpkit.output.health import health_json, health_page
+    from cpkit.output.metrics import health_metrics
     from cpkit.snapshot.collect import collect
 
     cluster = load_cluster(inventory, ask_become_pass)
@@ -68,23 +69,11 @@ def health(
         _watch_health(read, everything=everything)
         return
     snapshot, findings = read()
-    _print_health(snapshot, findings, output, everything=everything)
+    if output == "table":
+        print_page(health_page(snapshot, findings, everything=everything))
+    else:
+        echo((health_json if output == "json" else health_metrics)(snapshot, findings).rstrip("\n"))
     raise typer.Exit(exit_code(findings))
-
-
-def _print_health(
-    snapshot: "Snapshot", findings: "tuple[Finding, ...]", form: HealthFormat, *, everything: bool
-) -> None:
-    if form == "table":
-        from cpkit.output.health import health_page
-        from cpkit.output.terminal import Terminal
-
-        Terminal().print(health_page(snapshot, findings, everything=everything))
-        return
-    from cpkit.output.health import health_json
-    from cpkit.output.metrics import health_metrics
-
-    echo((health_json if form == "json" else health_metrics)(snapshot, findings).rstrip("\n"))
 
 
 def _watch_health(read: "Callable[[], tuple[Snapshot, tuple[Finding, ...]]]", *, everything: bool) -> None:
@@ -115,25 +104,23 @@ def gate(
         Literal["before", "after"],
         typer.Argument(help="before: check that the node can go down now. after: check that it is healthy again."),
     ],
-    node: Annotated[
-        str, typer.Argument(metavar="NODE", help="Node name from the inventory.", autocompletion=complete.nodes)
-    ],
-    inventory: InventoryOption,
+    node: opt.NodeArgument,
+    inventory: opt.Inventory,
     *,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to keep retrying until the gate passes.")] = 0.0,
-    allow_degraded: AllowDegradedOption = False,
+    allow_degraded: opt.AllowDegraded = False,
     ignore: Annotated[
         list[str] | None,
         typer.Option("--ignore", metavar="CHECK[,CHECK]", help="Checks to ignore for this node."),
     ] = None,
-    output: OutputOption = "table",
-    ask_become_pass: AskBecomePassOption = False,
+    output: opt.Output = "table",
+    ask_become_pass: opt.AskBecomePass = False,
 ) -> None:
     """Check whether a node is safe to take down, or whether it is healthy again afterward."""
     from cpkit.health.checks import exit_code
     from cpkit.operations.gate import Question, ask_gate, format_gate_answer
 
-    question = Question(stage, node, wait, allow_degraded, split_names(ignore), pods=True)
+    question = Question(stage, node, wait, allow_degraded, opt.split_names(ignore), pods=True)
     findings = ask_gate(load_cluster(inventory, ask_become_pass), question)
     code = exit_code(findings)
     if output == "json":

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, new_app, warn_ignored_hosts
-from cpkit.cli.console import echo, print_json, print_result, run_view, sudo_password
-from cpkit.cli.options import AskBecomePassOption, InventoryOption, OutputOption
+from cpkit.cli.console import echo, print_json, print_page, print_result, run_view, sudo_password
 from cpkit.errors import UsageError
 
 inventory_app = new_app()
@@ -20,21 +20,20 @@ inventory_app = new_app()
         "cpkit inventory -i prod -o json | jq -r '.machines[] | [.name, .ssh.user, .ssh.host] | @tsv'",
     )
 )
-def show_inventory(inventory: InventoryOption, *, output: OutputOption = "table") -> None:
+def show_inventory(inventory: opt.Inventory, *, output: opt.Output = "table") -> None:
     """Validate an inventory, and show its hosts, their SSH settings, and each variable's value and source.
 
     No host is contacted, and passwords are hidden. Exits with 2 if the inventory is invalid.
     """
     from cpkit.inventory.load import read_inventory
     from cpkit.output.inventory import inventory_json, inventory_page
-    from cpkit.output.terminal import Terminal
 
     loaded = read_inventory(inventory)
     warn_ignored_hosts(loaded.cluster)
     if output == "json":
         echo(inventory_json(loaded))
     else:
-        Terminal().print(inventory_page(loaded))
+        print_page(inventory_page(loaded))
 
 
 init_app = new_app()
@@ -75,7 +74,7 @@ def init(
             metavar="VERSION", help="Kubernetes version, for example 1.36.3 or 1.36.", show_default="chosen by cpkit"
         ),
     ] = "",
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Generate an inventory for a new cluster.
 
@@ -152,8 +151,8 @@ def adopt(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show the discovered cluster without writing an inventory.")
     ] = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Generate an inventory for a running kubeadm or Kubespray cluster.
 

@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import print_result
-from cpkit.cli.options import AskBecomePassOption, InventoryOption, KubeconfigOption, MergeOption, OutputOption
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ kubeconfig_app = new_app()
     )
 )
 def kubeconfig(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    kubeconfig: KubeconfigOption = None,
-    merge: MergeOption = False,
+    kubeconfig: opt.Kubeconfig = None,
+    merge: opt.Merge = False,
     oidc: Annotated[
         bool, typer.Option("--oidc", help="Write a kubeconfig for users who log in through OIDC with kubelogin.")
     ] = False,
@@ -37,8 +37,8 @@ def kubeconfig(
     scope: Annotated[
         list[str] | None, typer.Option("--scope", help="With --oidc, a scope to request. Can be repeated.")
     ] = None,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Copy the current admin kubeconfig from the control plane to this machine.
 

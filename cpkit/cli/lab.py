@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, new_app
-from cpkit.cli.console import OutputFormat, confirm_on_terminal, echo, print_json, print_result, run_view
-from cpkit.cli.options import OutputOption, YesOption
+from cpkit.cli.console import OutputFormat, confirm_on_terminal, echo, print_json, print_page, print_result, run_view
 from cpkit.errors import CpkitError, UsageError
 
 if TYPE_CHECKING:
@@ -51,14 +51,13 @@ def up(
         str | None,
         typer.Option(metavar="TRAITS", help="Real-world host traits to simulate, for example cis,proxy, or all."),
     ] = None,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Create a lab, start its stopped hosts, or add hosts to it."""
     from cpkit.lab.containers import inspect, up
     from cpkit.lab.layout import Sizes
     from cpkit.lab.traits import parse
     from cpkit.output.lab import lab_json, lab_page
-    from cpkit.output.terminal import Terminal
 
     traits = None if like is None else parse(like)
     began = time.monotonic()
@@ -68,7 +67,7 @@ def up(
     if output == "json":
         print_result(output, "", changed=[machine.name for machine in changed], **lab_json(lab))
         return
-    Terminal().print(lab_page(lab), soft_wrap=True)
+    print_page(lab_page(lab), soft_wrap=True)
     echo(f"\nUp in {time.monotonic() - began:.1f} s." if changed else f"\nLab {name!r} was already up.")
     node = _node_name(lab.layout, lab.layout.machines[0])
     echo(f"Next:\n  cpkit bootstrap -i {name}\n  cpkit lab ssh {node}\n  cpkit lab down {name}")
@@ -80,8 +79,8 @@ def down(
     *,
     every: Annotated[bool, typer.Option("--all", help="Delete every lab on this machine.")] = False,
     image: Annotated[bool, typer.Option("--image", help="Also delete the cached base image.")] = False,
-    yes: YesOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    output: opt.Output = "table",
 ) -> None:
     """Delete a lab, including its containers, network, keys, and inventory."""
     from cpkit.lab.containers import all_names, down
@@ -102,7 +101,7 @@ def down(
 
 
 @lab_app.command(epilog=examples("cpkit lab web", "cpkit lab web t1"))
-def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
+def web(name: NameArgument = "lab", output: opt.Output = "table") -> None:
     """Deploy two web servers behind a Service in a lab cluster, and send requests to them."""
     from cpkit.operations.lab.web import serve_web
 
@@ -113,7 +112,7 @@ def web(name: NameArgument = "lab", output: OutputOption = "table") -> None:
 
 
 @lab_app.command(epilog=examples("cpkit lab up old && cpkit lab kubeadm old"))
-def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
+def kubeadm(name: NameArgument = "lab", output: opt.Output = "table") -> None:
     """Create a kubeadm cluster in a new lab, for trying out `cpkit adopt`."""
     from cpkit.operations.lab.kubeadm import adopt_options, make_kubeadm_cluster
     from cpkit.operations.lab.kubeadm_files import KubeadmOptions
@@ -126,7 +125,7 @@ def kubeadm(name: NameArgument = "lab", output: OutputOption = "table") -> None:
 
 
 @lab_app.command(epilog=examples("cpkit lab operator", "cpkit lab operator t1"))
-def operator(name: NameArgument = "lab", output: OutputOption = "table") -> None:
+def operator(name: NameArgument = "lab", output: opt.Output = "table") -> None:
     """Build the operator image from this checkout, and install it in a lab cluster."""
     from cpkit.cli.operator import print_installed
     from cpkit.inventory.load import load_inventory
@@ -141,12 +140,11 @@ def operator(name: NameArgument = "lab", output: OutputOption = "table") -> None
 
 
 @lab_app.command("list", epilog=examples("cpkit lab list", "cpkit lab list -o json"))
-def list_labs(output: OutputOption = "table") -> None:
+def list_labs(output: opt.Output = "table") -> None:
     """List labs and the state of their hosts."""
     from cpkit.lab.containers import inspect
     from cpkit.lab.layout import lab_names
     from cpkit.output.lab import lab_json, lab_page
-    from cpkit.output.terminal import Terminal
 
     labs = [inspect(name) for name in lab_names()]
     if output == "json":
@@ -154,7 +152,7 @@ def list_labs(output: OutputOption = "table") -> None:
     elif not labs:
         echo("No labs found. Create one: cpkit lab up")
     for lab in labs if output == "table" else ():
-        Terminal().print(lab_page(lab), soft_wrap=True)
+        print_page(lab_page(lab), soft_wrap=True)
 
 
 @lab_app.command(
@@ -184,7 +182,7 @@ def stop(
     power: Annotated[
         bool, typer.Option("--power", help="Simulate a power failure instead of a clean shutdown.")
     ] = False,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Shut down hosts, keeping their disks."""
     from cpkit.lab.faults import stop
@@ -193,7 +191,7 @@ def stop(
 
 
 @lab_app.command(epilog=examples("cpkit lab start cp2"))
-def start(nodes: NodesArgument, output: OutputOption = "table") -> None:
+def start(nodes: NodesArgument, output: opt.Output = "table") -> None:
     """Start stopped hosts, and wait until they accept SSH connections."""
     from cpkit.lab.faults import start
 
@@ -202,7 +200,7 @@ def start(nodes: NodesArgument, output: OutputOption = "table") -> None:
 
 
 @lab_app.command(epilog=examples("cpkit lab pause cp1"))
-def pause(nodes: NodesArgument, output: OutputOption = "table") -> None:
+def pause(nodes: NodesArgument, output: opt.Output = "table") -> None:
     """Freeze all processes on hosts, so that connections stay open but get no response."""
     from cpkit.lab.faults import pause
 
@@ -210,7 +208,7 @@ def pause(nodes: NodesArgument, output: OutputOption = "table") -> None:
 
 
 @lab_app.command(epilog=examples("cpkit lab unpause cp1"))
-def unpause(nodes: NodesArgument, output: OutputOption = "table") -> None:
+def unpause(nodes: NodesArgument, output: opt.Output = "table") -> None:
     """Resume paused hosts."""
     from cpkit.lab.faults import unpause
 
@@ -225,7 +223,7 @@ def partition(
         list[str] | None, typer.Option("--from", metavar="NODE", help="Partition only from this host. Can be repeated.")
     ] = None,
     one_way: Annotated[bool, typer.Option("--one-way", help="Drop only the packets that NODE sends.")] = False,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Partition a host from the other hosts.
 
@@ -245,7 +243,7 @@ def partition(
 
 
 @lab_app.command(epilog=examples("cpkit lab heal", "cpkit lab heal t1"))
-def heal(name: NameArgument = "lab", output: OutputOption = "table") -> None:
+def heal(name: NameArgument = "lab", output: opt.Output = "table") -> None:
     """Remove all network partitions in a lab."""
     from cpkit.lab.faults import heal
     from cpkit.lab.layout import known_layout

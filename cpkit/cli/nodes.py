@@ -6,19 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cpkit.cli import complete
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import OutputFormat, confirm_with, print_result, run_view
-from cpkit.cli.options import (
-    AllowDegradedOption,
-    AskBecomePassOption,
-    DrainTimeoutOption,
-    DryRunOption,
-    IgnoreOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    split_names,
-)
 from cpkit.errors import UsageError
 
 if TYPE_CHECKING:
@@ -41,18 +31,18 @@ them, and updates the inventory. To resume an interrupted run, run the same comm
     )
 )
 def add(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     nodes: Annotated[
         list[str], typer.Argument(metavar="NODE=ADDRESS...", help="Names and addresses of the new nodes.")
     ],
     *,
     worker: Annotated[bool, typer.Option("--worker", help="Add workers instead of control-plane nodes.")] = False,
-    ignore: IgnoreOption = None,
-    allow_degraded: AllowDegradedOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ignore: opt.Ignore = None,
+    allow_degraded: opt.AllowDegraded = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Add nodes to the cluster and the inventory.
 
@@ -63,25 +53,25 @@ def add(
     from cpkit.operations.nodes.control_plane import add_nodes
     from cpkit.operations.nodes.workers import add_workers
 
-    options = NodeOptions(tuple(nodes), allow_degraded=allow_degraded, ignore=split_names(ignore), dry_run=dry_run)
+    options = NodeOptions(tuple(nodes), allow_degraded=allow_degraded, ignore=opt.split_names(ignore), dry_run=dry_run)
     operation = add_workers if worker else add_nodes
     _change_nodes(operation, inventory, options, output, ask=ask_become_pass, yes=yes)
 
 
 @node_app.command(epilog=examples("cpkit node remove -i prod cp5 cp4", "cpkit node remove -i prod cp3 --dry-run"))
 def remove(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     nodes: Annotated[
         list[str],
         typer.Argument(metavar="NODE...", help="Node names from the inventory.", autocompletion=complete.nodes),
     ],
     *,
-    drain_timeout: DrainTimeoutOption = None,
-    allow_degraded: AllowDegradedOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    drain_timeout: opt.DrainTimeout = None,
+    allow_degraded: opt.AllowDegraded = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Remove running or failed nodes from the cluster and the inventory.
 
@@ -106,10 +96,8 @@ def remove(
     )
 )
 def replace(
-    inventory: InventoryOption,
-    node: Annotated[
-        str, typer.Argument(metavar="NODE", help="Node name from the inventory.", autocompletion=complete.nodes)
-    ],
+    inventory: opt.Inventory,
+    node: opt.NodeArgument,
     *,
     address: Annotated[
         str, typer.Option("--address", metavar="ADDRESS", help="Address of the replacement host, if it differs.")
@@ -118,13 +106,13 @@ def replace(
         bool,
         typer.Option("--abandon-data", help="Move damaged etcd data aside, and start with an empty data directory."),
     ] = False,
-    drain_timeout: DrainTimeoutOption = None,
-    ignore: IgnoreOption = None,
-    allow_degraded: AllowDegradedOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    drain_timeout: opt.DrainTimeout = None,
+    ignore: opt.Ignore = None,
+    allow_degraded: opt.AllowDegraded = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Replace a node that lost its host or disk, keeping its name.
 
@@ -141,7 +129,7 @@ def replace(
         abandon_data=abandon_data,
         drain_timeout=drain_timeout,
         allow_degraded=allow_degraded,
-        ignore=split_names(ignore),
+        ignore=opt.split_names(ignore),
         dry_run=dry_run,
     )
     operation = replace_worker if _are_workers(inventory, (node,)) else replace_node

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import OutputFormat, confirm_by_name, confirm_with, echo, print_result, run_view
-from cpkit.cli.options import AskBecomePassOption, ConfirmOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import UsageError
 
 operator_app = new_app(
@@ -35,16 +35,16 @@ ImageOption = Annotated[
     )
 )
 def install(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     image: ImageOption = "",
     manifests: Annotated[
         bool,
         typer.Option("--manifests/--no-manifests", help="Apply the manifests, or leave that to another tool."),
     ] = True,
-    yes: YesOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Install or update the operator.
 
@@ -70,11 +70,11 @@ def print_installed(changed: tuple[str, ...], output: OutputFormat = "table") ->
 
 @operator_app.command(epilog=examples("cpkit operator uninstall -i prod"))
 def uninstall(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    confirm: ConfirmOption = "",
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    confirm: opt.Confirm = "",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Remove the operator, its custom resources, and its user on every host.
 

@@ -8,7 +8,7 @@ import typer
 from cpkit.cli import complete
 from cpkit.cli.console import OutputFormat
 
-InventoryOption = Annotated[
+Inventory = Annotated[
     str,
     typer.Option(
         "--inventory",
@@ -20,24 +20,27 @@ InventoryOption = Annotated[
         autocompletion=complete.inventories,
     ),
 ]
-OutputOption = Annotated[
+Output = Annotated[
     OutputFormat,
     typer.Option("--output", "-o", help="Output format. For commands that change nodes, json prints JSON Lines."),
 ]
-AskBecomePassOption = Annotated[bool, typer.Option("--ask-become-pass", "-K", help="Prompt for the sudo password.")]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-ConfirmOption = Annotated[
+NodeArgument = Annotated[
+    str, typer.Argument(metavar="NODE", help="Node name from the inventory.", autocompletion=complete.nodes)
+]
+AskBecomePass = Annotated[bool, typer.Option("--ask-become-pass", "-K", help="Prompt for the sudo password.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+Confirm = Annotated[
     str, typer.Option("--confirm", metavar="CLUSTER", help="Confirm without a prompt by giving the cluster name.")
 ]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
-IgnoreOption = Annotated[
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
+Ignore = Annotated[
     list[str] | None, typer.Option("--ignore", metavar="CHECK[,CHECK]", help="Preflight checks to skip.")
 ]
-AllowDegradedOption = Annotated[
+AllowDegraded = Annotated[
     bool,
     typer.Option("--allow-degraded", help="Proceed even if other nodes are unhealthy. Quorum is always protected."),
 ]
-DrainTimeoutOption = Annotated[
+DrainTimeout = Annotated[
     int | None,
     typer.Option(
         "--drain-timeout",
@@ -50,14 +53,44 @@ DrainTimeoutOption = Annotated[
         show_default="600 per node, plus the Pods' longest grace period",
     ),
 ]
+Kubeconfig = Annotated[
+    Path | None, typer.Option(help="Path to write the kubeconfig to.", show_default="~/.kube/CLUSTER.conf")
+]
+Merge = Annotated[bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")]
+NoBackup = Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")]
+
+# Backup locations and keys
+BackupArgument = Annotated[
+    str, typer.Argument(metavar="BACKUP", help="Backup name, or `latest`.", autocompletion=complete.backups)
+]
+Store = Annotated[
+    str,
+    typer.Option(
+        "--store",
+        "-s",
+        metavar="STORE",
+        help="Backup location: a directory, sftp://user@host/path, or s3://bucket/prefix?endpoint=URL. "
+        "Defaults to backup_store in the inventory.",
+    ),
+]
+Recipient = Annotated[
+    list[str] | None,
+    typer.Option("--recipient", "-r", metavar="age1…", help="Encrypt to this public key. Can be repeated."),
+]
+PassphraseFile = Annotated[
+    Path | None, typer.Option("--passphrase-file", help="Read the passphrase from the first line of this file.")
+]
+Identity = Annotated[
+    Path | None, typer.Option("--identity", "-I", metavar="FILE", help="Private key file for decrypting backups.")
+]
+AllowUnencrypted = Annotated[
+    bool, typer.Option("--allow-unencrypted", help="Accept an unencrypted backup even though a key was given.")
+]
+Lost = Annotated[
+    list[str] | None, typer.Option("--lost", metavar="NODE[,NODE]", help="Nodes that are permanently lost.")
+]
 
 
 def split_names(values: list[str] | None) -> frozenset[str]:
     """Read an option that may be repeated and takes comma-separated names."""
     return frozenset(name.strip() for words in values or () for name in words.split(",") if name.strip())
-
-
-KubeconfigOption = Annotated[
-    Path | None, typer.Option(help="Path to write the kubeconfig to.", show_default="~/.kube/CLUSTER.conf")
-]
-MergeOption = Annotated[bool, typer.Option("--merge", help="Merge into the kubeconfig, keeping its other clusters.")]

@@ -4,17 +4,9 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
-from cpkit.cli.console import confirm_with, print_json, print_result, run_view
-from cpkit.cli.options import (
-    AllowDegradedOption,
-    AskBecomePassOption,
-    DryRunOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    split_names,
-)
+from cpkit.cli.console import confirm_with, print_json, print_page, print_result, run_view
 from cpkit.errors import Exit
 
 plan_app = new_app()
@@ -32,11 +24,11 @@ PlanOnlyOption = Annotated[
     )
 )
 def plan(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     only: PlanOnlyOption = None,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Show drift between the inventory and the nodes, which `cpkit reconfigure` would correct.
 
@@ -45,15 +37,14 @@ def plan(
     """
     from cpkit.operations.reconfigure.compare import ReconfigureOptions, preview_changes
     from cpkit.output.reconfigure import drift_json, drift_page
-    from cpkit.output.terminal import Terminal
 
     cluster = load_cluster(inventory, ask_become_pass, "plan")
     with run_view() as view:
-        drift = preview_changes(cluster, ReconfigureOptions(split_names(only)), view).plan
+        drift = preview_changes(cluster, ReconfigureOptions(opt.split_names(only)), view).plan
     if output == "json":
         print_json(drift_json(drift))
     else:
-        Terminal().print(drift_page(drift), soft_wrap=True)
+        print_page(drift_page(drift), soft_wrap=True)
     raise typer.Exit(Exit.DIFFERENT if drift.drifted else 0)
 
 
@@ -70,20 +61,20 @@ OnlyOption = Annotated[list[str] | None, typer.Option("--only", metavar="NODE[,N
     )
 )
 def reconfigure(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     only: OnlyOption = None,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    allow_degraded: AllowDegradedOption = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    allow_degraded: opt.AllowDegraded = False,
     remove_timers: Annotated[
         bool,
         typer.Option(
             "--remove-timers", help="Remove the certificate and backup timers that an earlier release installed."
         ),
     ] = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Apply inventory changes to a running cluster, such as flags, SANs, and etcd, HAProxy, or kubelet settings.
 
@@ -98,7 +89,7 @@ def reconfigure(
     from cpkit.output.reconfigure import reconfigure_summary
 
     cluster = load_cluster(inventory, ask_become_pass, "reconfigure")
-    options = ReconfigureOptions(split_names(only), dry_run, allow_degraded, remove_timers)
+    options = ReconfigureOptions(opt.split_names(only), dry_run, allow_degraded, remove_timers)
     with run_view(output) as view:
         result = reconfigure(cluster, options, view, confirm=confirm_with(view, yes=yes))
     fields = {

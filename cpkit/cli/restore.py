@@ -5,29 +5,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cpkit.cli.backup_options import (
-    AllowUnencryptedOption,
-    IdentityOption,
-    LostOption,
-    NameArgument,
-    PassphraseFileOption,
-    StoreOption,
-    decryption_wanted,
-    key_for,
-    store_location_of,
-    trust_of,
-)
+from cpkit.cli import options as opt
+from cpkit.cli.backup_options import decryption_wanted, key_for, store_location_of, trust_of
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import confirm_by_name, print_result, run_view
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    ConfirmOption,
-    DryRunOption,
-    IgnoreOption,
-    InventoryOption,
-    OutputOption,
-    split_names,
-)
 from cpkit.errors import CpkitError
 
 if TYPE_CHECKING:
@@ -53,14 +34,14 @@ def restore() -> None:
     ),
 )
 def etcd(
-    backup: NameArgument = "latest",
+    backup: opt.BackupArgument = "latest",
     *,
-    inventory: InventoryOption,
-    store: StoreOption = "",
-    identity: IdentityOption = None,
-    passphrase_file: PassphraseFileOption = None,
-    allow_unencrypted: AllowUnencryptedOption = False,
-    confirm: ConfirmOption = "",
+    inventory: opt.Inventory,
+    store: opt.Store = "",
+    identity: opt.Identity = None,
+    passphrase_file: opt.PassphraseFile = None,
+    allow_unencrypted: opt.AllowUnencrypted = False,
+    confirm: opt.Confirm = "",
     again: Annotated[
         bool,
         typer.Option(
@@ -80,12 +61,12 @@ def etcd(
             "--other-machines", help="Restore a backup that was taken on other hosts or from another cluster."
         ),
     ] = False,
-    lost: LostOption = None,
-    ignore: IgnoreOption = None,
-    dry_run: DryRunOption = False,
+    lost: opt.Lost = None,
+    ignore: opt.Ignore = None,
+    dry_run: opt.DryRun = False,
     no_backup: Annotated[bool, typer.Option("--no-backup", help="Do not take a new backup after the restore.")] = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Restore etcd on all control-plane nodes at once, or resume an interrupted restore.
 
@@ -106,7 +87,7 @@ def etcd(
     require_one_etcd(cluster)
     view = run_view(output)
     ask = confirm_by_name(view, cluster.name, confirm)
-    lost_nodes = split_names(lost)
+    lost_nodes = opt.split_names(lost)
     if abort:
         with view:
             aborted = abort_restore(cluster, view, confirm=ask, lost=lost_nodes)
@@ -119,7 +100,7 @@ def etcd(
     key = key_for(manifest, key, allow_unencrypted=allow_unencrypted)
     require_encrypted(manifest, key)
     options = RestoreOptions(
-        location, manifest, key, backup != LATEST, again, dry_run, lost_nodes, other_machines, split_names(ignore)
+        location, manifest, key, backup != LATEST, again, dry_run, lost_nodes, other_machines, opt.split_names(ignore)
     )
     with view:
         result = restore_etcd(cluster, options, view, confirm=ask)

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
 from cpkit.cli.console import confirm_with, echo, print_json, print_result, run_view
-from cpkit.cli.options import AskBecomePassOption, InventoryOption, OutputOption, YesOption
 from cpkit.errors import UsageError
 
 runs_app = new_app(
@@ -25,12 +25,12 @@ RunArgument = Annotated[
     epilog=examples("cpkit runs list", "cpkit runs list -i prod --limit 5", "cpkit runs list -i prod -o json"),
 )
 def list_(
-    inventory: InventoryOption = "",
+    inventory: opt.Inventory = "",
     *,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=0, help="Maximum number of runs to list, or 0 for all.")
     ] = 20,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """List the runs of a cluster, or of all clusters, newest first."""
     from cpkit.output.runs import run_summary_json, runs_text
@@ -47,7 +47,7 @@ def list_(
 @runs_app.command(
     epilog=examples("cpkit runs show", "cpkit runs show 20261124T225607 -i prod", "cpkit runs show -i prod -o json")
 )
-def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: OutputOption = "table") -> None:
+def show(run: RunArgument = "", inventory: opt.Inventory = "", *, output: opt.Output = "table") -> None:
     """Show a run's steps, its errors, and API availability during the run."""
     from cpkit.output.runs import run_json, run_lines
     from cpkit.runs.history import find_run
@@ -64,7 +64,7 @@ def show(run: RunArgument = "", inventory: InventoryOption = "", *, output: Outp
 )
 def report(
     run: RunArgument = "",
-    inventory: InventoryOption = "",
+    inventory: opt.Inventory = "",
     *,
     file: Annotated[
         Path | None,
@@ -75,7 +75,7 @@ def report(
             show_default="report.html in the run directory",
         ),
     ] = None,
-    output: OutputOption = "table",
+    output: opt.Output = "table",
 ) -> None:
     """Write an HTML report of a run, with a timeline of node changes and API availability."""
     from cpkit.runs.history import find_run
@@ -103,11 +103,11 @@ unlock_app = new_app()
 
 @unlock_app.command(epilog=examples("cpkit unlock -i prod", "cpkit unlock -i prod --yes"))
 def unlock(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
-    yes: YesOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Release a stale cluster lock left by a run that died.
 

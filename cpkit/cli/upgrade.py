@@ -5,17 +5,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cpkit.cli import options as opt
 from cpkit.cli.command import examples, load_cluster, new_app
-from cpkit.cli.console import OutputFormat, confirm_with, print_json, print_result, run_view
-from cpkit.cli.options import (
-    AskBecomePassOption,
-    DrainTimeoutOption,
-    DryRunOption,
-    InventoryOption,
-    OutputOption,
-    YesOption,
-    split_names,
-)
+from cpkit.cli.console import OutputFormat, confirm_with, print_json, print_page, print_result, run_view
 from cpkit.errors import Exit
 
 if TYPE_CHECKING:
@@ -80,7 +72,6 @@ DiscardOption = Annotated[
     bool,
     typer.Option("--discard-changes", help="Discard manual edits to a kubeadm cluster's manifests and kubelet config."),
 ]
-NoBackupOption = Annotated[bool, typer.Option("--no-backup", help="Do not take a backup first.")]
 
 upgrade_app = new_app(
     """Upgrade a running cluster, one node at a time, with health checks in between.
@@ -99,31 +90,30 @@ undoes the entire upgrade."""
     )
 )
 def plan(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     to: ToOption = "",
     etcd: EtcdOption = "",
     only: OnlyOption = None,
     rollback_safe: RollbackSafeOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Show the steps of an upgrade and anything that blocks it, without changing anything.
 
     The plan lists what would change on each node, in which order, and why.
     """
     from cpkit.operations.upgrade.plan import UpgradeOptions, read_and_plan, with_newer_patch
-    from cpkit.output.terminal import Terminal
     from cpkit.output.upgrade import upgrade_json, upgrade_page
 
-    options = UpgradeOptions(to, etcd, split_names(only), rollback_safe=rollback_safe)
+    options = UpgradeOptions(to, etcd, opt.split_names(only), rollback_safe=rollback_safe)
     cluster = load_cluster(inventory, ask_become_pass, "upgrade")
     _, planned = read_and_plan(cluster, options)
     planned = planned if to else with_newer_patch(cluster, planned)
     if output == "json":
         print_json(upgrade_json(planned))
     else:
-        Terminal().print(upgrade_page(planned))
+        print_page(upgrade_page(planned))
     if planned.refusals:
         unknown = all(refusal.unknown for refusal in planned.refusals)
         raise typer.Exit(Exit.UNKNOWN if unknown else Exit.REFUSED)
@@ -138,20 +128,20 @@ def plan(
     )
 )
 def rolling(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     to: ToOption = "",
     etcd: EtcdOption = "",
     only: OnlyOption = None,
     rollback_safe: RollbackSafeOption = False,
     max_unavailable: MaxUnavailableOption = 1,
-    drain_timeout: DrainTimeoutOption = None,
-    no_backup: NoBackupOption = False,
+    drain_timeout: opt.DrainTimeout = None,
+    no_backup: opt.NoBackup = False,
     discard_changes: DiscardOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Upgrade etcd, the API servers, and the controllers one node at a time, then drain nodes and upgrade kubelets.
 
@@ -170,7 +160,7 @@ def rolling(
     options = UpgradeOptions(
         to,
         etcd,
-        split_names(only),
+        opt.split_names(only),
         no_backup=no_backup,
         dry_run=dry_run,
         rollback_safe=rollback_safe,
@@ -185,15 +175,15 @@ def rolling(
     epilog=examples("cpkit upgrade finalize -i prod --dry-run", "cpkit upgrade finalize -i prod --yes")
 )
 def finalize(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     max_unavailable: MaxUnavailableOption = 1,
-    drain_timeout: DrainTimeoutOption = None,
-    no_backup: NoBackupOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    drain_timeout: opt.DrainTimeout = None,
+    no_backup: opt.NoBackup = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Finalize a --rollback-safe upgrade, so that the new version stops emulating the old one.
 
@@ -220,7 +210,7 @@ def finalize(
     )
 )
 def rollback(
-    inventory: InventoryOption,
+    inventory: opt.Inventory,
     *,
     to: Annotated[
         str,
@@ -230,12 +220,12 @@ def rollback(
     ] = "",
     etcd: EtcdOption = "",
     max_unavailable: MaxUnavailableOption = 1,
-    drain_timeout: DrainTimeoutOption = None,
-    no_backup: NoBackupOption = False,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-    ask_become_pass: AskBecomePassOption = False,
-    output: OutputOption = "table",
+    drain_timeout: opt.DrainTimeout = None,
+    no_backup: opt.NoBackup = False,
+    yes: opt.Yes = False,
+    dry_run: opt.DryRun = False,
+    ask_become_pass: opt.AskBecomePass = False,
+    output: opt.Output = "table",
 ) -> None:
     """Roll back an upgrade one node at a time, keeping all data written since the upgrade.
 
