@@ -296,9 +296,8 @@ def prune(
     backup without a valid signature never displaces another backup.
     """
     from cpkit.backup.archive import now
-    from cpkit.backup.retention import Retention
+    from cpkit.backup.retention import Retention, plan_prune, prune_backups
     from cpkit.backup.store import open_store
-    from cpkit.operations.backup import plan_prune, prune_backups
     from cpkit.output.backup import prune_text
 
     spec = _read_spec(inventory)

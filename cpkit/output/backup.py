@@ -9,10 +9,10 @@ from rich.table import Table
 
 from cpkit.backup.archive import Manifest, Verification
 from cpkit.backup.catalog import Catalog, Trust
+from cpkit.backup.retention import PrunePlan
 from cpkit.backup.store import Store
 from cpkit.backup.take import BackupResult
 from cpkit.inventory.cluster import Cluster
-from cpkit.operations.backup import PrunePlan
 from cpkit.operations.restore.restore import RestoreResult
 from cpkit.output.terminal import Terminal
 from cpkit.text import format_time

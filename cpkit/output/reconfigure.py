@@ -7,8 +7,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from cpkit.operations.reconfigure.describe import format_diffs, format_drift
-from cpkit.operations.reconfigure.plan import DriftPlan
+from cpkit.operations.reconfigure.plan import DriftPlan, format_diffs, format_drift
 from cpkit.operations.reconfigure.reconfigure import ReconfigureResult
 from cpkit.output.results import format_availability, format_dry_run, format_files
 from cpkit.output.tables import line_style

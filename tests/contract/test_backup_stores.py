@@ -16,12 +16,11 @@ import pytest
 from cpkit.backup.archive import DamagedBackup, Verification
 from cpkit.backup.catalog import Catalog, read_catalog, record_check
 from cpkit.backup.keys import Identities, Passphrase, Recipients
-from cpkit.backup.retention import Retention
+from cpkit.backup.retention import Retention, plan_prune, prune_backups
 from cpkit.backup.store import StoreError, open_store, same_place
 from cpkit.backup.verify import verify_backup
 from cpkit.errors import CpkitError, UsageError
 from cpkit.etcd.client import MemberClient
-from cpkit.operations.backup import plan_prune, prune_backups
 from cpkit.ssh import HostKeyUnknown
 from tests.contract.backups import CREATED, take_backup
 from tests.contract.s3_server import S3Server, s3_server

@@ -16,7 +16,6 @@ from cpkit.operations.reconfigure.changes import (
     leaf_changes,
     node_changes,
 )
-from cpkit.operations.reconfigure.describe import format_drift
 from cpkit.operations.reconfigure.plan import (
     BALANCERS,
     COMPONENTS,
@@ -25,6 +24,7 @@ from cpkit.operations.reconfigure.plan import (
     LEAVES,
     REGISTER,
     STOPPED,
+    format_drift,
     group_of,
     group_pass,
     plan_changes,

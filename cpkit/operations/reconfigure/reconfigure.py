@@ -25,7 +25,6 @@ from cpkit.kube import monitor_api
 from cpkit.layout.model import Group
 from cpkit.operations.reconfigure.changes import Change
 from cpkit.operations.reconfigure.compare import Comparison, ReconfigureOptions, compare_nodes, remaining_changes
-from cpkit.operations.reconfigure.describe import format_drift
 from cpkit.operations.reconfigure.plan import (
     BALANCERS,
     COMPONENTS,
@@ -37,6 +36,7 @@ from cpkit.operations.reconfigure.plan import (
     STOPPED,
     TIMERS,
     DriftPlan,
+    format_drift,
     group_pass,
 )
 from cpkit.runs.run import Confirm, Listener
