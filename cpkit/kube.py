@@ -29,6 +29,7 @@ from cpkit.inventory.cluster import Cluster, Endpoint, Node
 from cpkit.inventory.trust import Issuer
 from cpkit.inventory.validators import parse_endpoint
 from cpkit.pki.certificates import load_pair
+from cpkit.pki.leaves import encoded
 from cpkit.ssh import LARGEST_OUTPUT, Completed, connect, first_answer, read_files
 from cpkit.waiting import PAUSE, scaled
 
@@ -287,7 +288,7 @@ def write_login(cluster: Cluster, issuer: Issuer, scopes: Sequence[str], path: P
     flags = [f"--oidc-issuer-url={issuer.url}", f"--oidc-client-id={issuer.audiences[0]}"]
     needed = [SCOPE_OF_CLAIM[issuer.name_claim]] if issuer.name_claim in SCOPE_OF_CLAIM else []
     flags += [f"--oidc-extra-scope={scope}" for scope in dict.fromkeys((*needed, *scopes))]
-    flags += [f"--certificate-authority-data={_base64(issuer.authority)}"] if issuer.authority else []
+    flags += [f"--certificate-authority-data={encoded(issuer.authority)}"] if issuer.authority else []
     plugin = {
         "apiVersion": "client.authentication.k8s.io/v1",
         "command": "kubectl",
@@ -295,7 +296,7 @@ def write_login(cluster: Cluster, issuer: Issuer, scopes: Sequence[str], path: P
         "interactiveMode": "IfAvailable",
     }
     server = {"server": f"https://{cluster.endpoint}"}
-    server["certificate-authority-data"] = _base64(read_from_any(cluster, CA_FILE))
+    server["certificate-authority-data"] = encoded(read_from_any(cluster, CA_FILE))
     entries: dict[str, dict[str, Any]] = {
         "clusters": {"cluster": server},
         "users": {"user": {"exec": plugin}},
@@ -305,10 +306,6 @@ def write_login(cluster: Cluster, issuer: Issuer, scopes: Sequence[str], path: P
     stream = io.StringIO()
     _yaml().dump({"apiVersion": "v1", "kind": "Config", **lists}, stream)
     save_kubeconfig(path, stream.getvalue(), cluster.name, merge=merge, user=PEOPLE)
-
-
-def _base64(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
 
 
 def save_kubeconfig(path: Path, text: str, cluster: str, *, merge: bool, user: str = "admin") -> None:

@@ -137,11 +137,9 @@ def node_targets(kubernetes: Version, etcd: Version, extras: Extras, arch: str =
     )
 
 
-def ensure(
-    kubernetes: Version, etcd: Version, *, source: str = "auto", progress: Progress | None = None
-) -> dict[str, Binary]:
+def ensure(kubernetes: Version, etcd: Version) -> dict[str, Binary]:
     """Return a cluster's verified binaries by name, fetching or building those that are not cached."""
-    return by_name(fetch(target, source=source, progress=progress) for target in cluster_targets(kubernetes, etcd))
+    return by_name(map(fetch, cluster_targets(kubernetes, etcd)))
 
 
 def cached(kubernetes: Version, etcd: Version) -> dict[str, Binary] | None:

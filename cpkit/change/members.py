@@ -1,12 +1,12 @@
 """Connect to etcd members, defragment them, and transfer leadership."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from cpkit.errors import CpkitError
-from cpkit.etcd.client import EtcdUnavailable
+from cpkit.etcd.client import EtcdUnavailable, MemberClient
 from cpkit.health.quorum import leader
 from cpkit.inventory.cluster import Cluster, Node
 from cpkit.layout.paths import PKI
@@ -14,11 +14,6 @@ from cpkit.snapshot.collect import collect
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from cpkit.etcd.client import MemberClient
 
 CALL_TIMEOUT = 10.0  # seconds for one call to a member
 RESTART_TIMEOUT = 200.0  # seconds an API server may take to drain, stop and start
@@ -36,7 +31,7 @@ class MemberAccess:
     """How to reach a cluster's members."""
 
     look: Callable[[], Snapshot]
-    open: "Callable[[str], AbstractContextManager[MemberClient]]"  # opens a client for a node's member
+    open: Callable[[str], AbstractContextManager[MemberClient]]  # opens a client for a node's member
     defragment: Callable[[str, float, bool], None]  # node, timeout, and whether to stop its API server meanwhile
 
 

@@ -1,6 +1,8 @@
 """cpkit etcd: members, maintenance and recovery."""
 
+from collections.abc import Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -21,9 +23,6 @@ from cpkit.cli.console import (
 from cpkit.errors import Exit, UsageError, require_known
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
     from cpkit.backup.keys import DecryptWith, EncryptWith
 
 
@@ -203,7 +202,7 @@ def recover(
 
 
 def _keys(
-    identity: "Path | None", passphrase_file: "Path | None", configured: "Sequence[str]"
+    identity: Path | None, passphrase_file: Path | None, configured: Sequence[str]
 ) -> "tuple[DecryptWith, EncryptWith]":
     """Return the keys to decrypt and to encrypt the backup."""
     from cpkit.backup import keys

@@ -8,6 +8,7 @@ from cpkit.snapshot.model import KubeNode, Snapshot
 from cpkit.text import join
 
 NOT_REGISTERED = "node is not registered with the API server"
+NOT_LISTED = unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
 
 
 def kubelet_units(snapshot: Snapshot) -> tuple[str, ...]:
@@ -26,7 +27,7 @@ def ready(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every node is registered, Ready, and free of resource pressure."""
     nodes = snapshot.kube_nodes
     if nodes is None:
-        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
+        yield NOT_LISTED
         return
     for name in snapshot.kubelets:
         yield _ready(snapshot, name, nodes.get(name))
@@ -79,7 +80,7 @@ def versions(snapshot: Snapshot) -> Iterator[Verdict]:
     """Every kubelet runs the version that the inventory specifies."""
     wanted, nodes = snapshot.plan.kubernetes, snapshot.kube_nodes
     if nodes is None:
-        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
+        yield NOT_LISTED
         return
     differing = {name: node.version for name, node in nodes.items() if node.version != wanted}
     for name, version in differing.items():
@@ -93,7 +94,7 @@ def schedulable(snapshot: Snapshot) -> Iterator[Verdict]:
     """No node is cordoned."""
     nodes = snapshot.kube_nodes
     if nodes is None:
-        yield unknown("cannot list nodes: no API server returned them", "See the api.ready check.")
+        yield NOT_LISTED
         return
     cordoned = {name: node for name, node in nodes.items() if node.cordoned}
     for name, node in cordoned.items():

@@ -3,7 +3,6 @@
 A temporary etcd and API server listen on loopback. All their files are in a private directory in memory.
 """
 
-import base64
 import os
 import re
 import shutil
@@ -33,7 +32,7 @@ from cpkit.layout.paths import ENCRYPTION
 from cpkit.pki.authorities import require_matching_keys
 from cpkit.pki.certificates import Profile, certificate_to_pem, issue, key_to_pem, new_authority, new_key, public_to_pem
 from cpkit.pki.encryption_config import without_kms
-from cpkit.pki.leaves import kubeconfig
+from cpkit.pki.leaves import encoded, kubeconfig
 from cpkit.processes import with_death_signal
 from cpkit.runs.run import Listener, Meter, user_and_host
 from cpkit.versions import Version
@@ -306,15 +305,12 @@ def run_api_server(box: Sandbox, etcd: MemberClient, files: Mapping[str, bytes])
     if ENCRYPTION_CONFIG in files:
         (path / "encryption.yaml").write_text(without_kms(files[ENCRYPTION_CONFIG].decode()))
         flags["encryption-provider-config"] = f"{path}/encryption.yaml"
-
-    def data(name: str) -> str:
-        return base64.b64encode((path / name).read_bytes()).decode()
-
+    ca, cert, key = (encoded((path / name).read_text()) for name in ("ca.crt", "client.crt", "client.key"))
     text = kubeconfig(
         server=f"https://127.0.0.1:{port}",
-        authority=f"certificate-authority-data: {data('ca.crt')}\n      tls-server-name: {SERVER}",
+        authority=f"certificate-authority-data: {ca}\n      tls-server-name: {SERVER}",
         user="backup",
-        credentials=f"client-certificate-data: {data('client.crt')}\n      client-key-data: {data('client.key')}",
+        credentials=f"client-certificate-data: {cert}\n      client-key-data: {key}",
     )
     (path / "kubeconfig").write_text(text)
     with box.run("kube-apiserver", flags) as process:

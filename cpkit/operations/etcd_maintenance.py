@@ -1,8 +1,9 @@
 """Defragment and compact etcd, move its leader, and clear alarms."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic
 
 from cpkit.change.frame import open_change
@@ -43,23 +44,19 @@ class EtcdChange:
 @contextmanager
 def etcd_change(cluster: Cluster, operation: str, listener: Listener, *, dry_run: bool = False) -> Iterator[EtcdChange]:
     """Open a run that changes etcd through its API only, holding the cluster lock on the reachable nodes."""
-    with _locked_run(cluster, operation, listener, dry_run=dry_run) as run:
+    with ExitStack() as stack:
+        if cluster.layout.managed:
+            servers = ",".join(require_unlocked(cluster))
+            plays = stack.enter_context(open_change(cluster, operation, listener))
+            stack.enter_context(plays.locked(servers, check=dry_run))
+            run = plays.run
+        else:  # cpkit writes nothing to these hosts, so it takes only the local lock
+            run = stack.enter_context(open_run(cluster.name, operation))
         try:
             yield EtcdChange(members_over_ssh(cluster), run, step_reporter(run, listener))
         except KeyboardInterrupt:  # Interrupted releases the lock, which is safe because etcd calls are never half done
             hint = f"To continue, run the same command again.\n  Journal: {run.directory}"
             raise Interrupted("interrupted", hint=hint) from None
-
-
-@contextmanager
-def _locked_run(cluster: Cluster, operation: str, listener: Listener, *, dry_run: bool) -> Iterator[Run]:
-    if not cluster.layout.managed:  # cpkit writes nothing to these hosts, so it takes only the local lock
-        with open_run(cluster.name, operation) as run:
-            yield run
-        return
-    servers = ",".join(require_unlocked(cluster))
-    with open_change(cluster, operation, listener) as plays, plays.locked(servers, check=dry_run):
-        yield plays.run
 
 
 COMPACT_TIMEOUT = 600.0  # seconds for one member
@@ -235,37 +232,26 @@ def defragment_members(
 ) -> tuple[Defragmented, ...]:
     """Defragment one member at a time. Stop at the first that cannot safely go down or does not recover."""
     todo, done = list(planned.wanted), []
-    while todo:
-        snapshot = _await_gate(members, todo, options, listener)
-        node = leader_last(snapshot, todo)[0]
-        if leader(snapshot) == node:
-            _step_down(members, snapshot, node, listener)
-        done.append(_defragment_one(members, snapshot, node, options, listener))
-        _await_back(members, node, options, listener)
-        todo.remove(node)
-    return tuple(done)
 
-
-def _await_gate(members: MemberAccess, todo: list[str], options: DefragOptions, listener: Listener) -> Snapshot:
-    """Wait until the next member can safely go down."""
-
-    def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
+    def before(snapshot: Snapshot) -> tuple[Finding, ...]:
         return obstacles(snapshot, leader_last(snapshot, todo)[0], nospace=options.nospace)
 
-    snapshot, findings = wait_until_healthy(members.look, judge, deadline=GATE_TIMEOUT, show=listener.status)
-    node = leader_last(snapshot, todo)[0]
-    raise_blocking(
-        findings, f"{node} cannot be defragmented now", "No other member was changed. Run the same command again."
-    )
-    return snapshot
-
-
-def _step_down(members: MemberAccess, snapshot: Snapshot, node: str, listener: Listener) -> None:
-    to = next_leader(snapshot, node)
-    if to:
-        listener.status(f"moving leadership from {node} to {to}")
-        moved = hand_over_leadership(members, snapshot, to)
-        listener.say(f"leadership moved from {moved.before} to {moved.after}")
+    while todo:
+        snapshot, findings = wait_until_healthy(members.look, before, deadline=GATE_TIMEOUT, show=listener.status)
+        node = leader_last(snapshot, todo)[0]
+        hint = "No other member was changed. Run the same command again."
+        raise_blocking(findings, f"{node} cannot be defragmented now", hint)
+        if leader(snapshot) == node and (to := next_leader(snapshot, node)):
+            listener.status(f"moving leadership from {node} to {to}")
+            moved = hand_over_leadership(members, snapshot, to)
+            listener.say(f"leadership moved from {moved.before} to {moved.after}")
+        done.append(_defragment_one(members, snapshot, node, options, listener))
+        after = partial(why_not_back, node=node, nospace=options.nospace)
+        _, findings = wait_until_healthy(members.look, after, deadline=BACK_TIMEOUT, show=listener.status)
+        text = f"{node} did not become healthy within {scaled(BACK_TIMEOUT):.0f} s"
+        raise_blocking(findings, text, "No other member was changed. See: cpkit health")
+        todo.remove(node)
+    return tuple(done)
 
 
 def _defragment_one(
@@ -282,15 +268,6 @@ def _defragment_one(
     seconds = monotonic() - began
     listener.say(f"{node}: {size / MIB:.1f} MiB before, {new_size / MIB:.1f} MiB after, {seconds:.1f} s")
     return Defragmented(node, size, new_size, seconds)
-
-
-def _await_back(members: MemberAccess, node: str, options: DefragOptions, listener: Listener) -> None:
-    def judge(snapshot: Snapshot) -> tuple[Finding, ...]:
-        return why_not_back(snapshot, node, nospace=options.nospace)
-
-    _, findings = wait_until_healthy(members.look, judge, deadline=BACK_TIMEOUT, show=listener.status)
-    text = f"{node} did not become healthy within {scaled(BACK_TIMEOUT):.0f} s"
-    raise_blocking(findings, text, "No other member was changed. See: cpkit health")
 
 
 def refuse_obstacles(planned: DefragPlan) -> None:

@@ -159,17 +159,13 @@ def _local_paths(cluster: Cluster) -> list[str]:
     return [name for name, location in locations.items() if location.startswith(("/", "~", "file:"))]
 
 
-def _host_name(node: Node) -> str:
-    """Return a host's name in known_hosts format."""
-    return node.address if node.ssh.port == SSH_PORT else f"[{node.address}]:{node.ssh.port}"
-
-
 def _host_keys(cluster: Cluster) -> dict[str, str]:
     """Return the known_hosts lines for each host, with keys that this machine has just verified."""
 
     def read(node: Node) -> str:
+        name = node.address if node.ssh.port == SSH_PORT else f"[{node.address}]:{node.ssh.port}"
         with connect(node) as connection:
-            return "\n".join(connection.known_as(_host_name(node)))
+            return "\n".join(connection.known_as(name))
 
     results = fan_out(cluster.nodes, read, deadline=KEY_TIMEOUT)
     for result in results.values():

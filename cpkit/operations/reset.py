@@ -58,7 +58,11 @@ def reset(cluster: Cluster, options: ResetOptions, listener: Listener, *, confir
     require_known(options.lost, [node.name for node in cluster.nodes], "a node of the inventory")
     require_unlocked(cluster)
     snapshot = collect_until(cluster, lambda state: not _unreachable_nodes(state, options), timeout=REACHABLE_TIMEOUT)
-    _require_reachable(snapshot, options)
+    if unreachable := _unreachable_nodes(snapshot, options):
+        hint = f"Its services would keep running. Bring it back, or skip it with: --lost {','.join(unreachable)}"
+        raise Unreachable(
+            f"node is unreachable: {snapshot.nodes[unreachable[0]].error}", node=unreachable[0], hint=hint
+        )
     serves = any(not status.error for status in snapshot.etcd.statuses.values())
     backup = serves and not options.no_backup
     if backup and not cluster.spec.backup_store:
@@ -106,12 +110,3 @@ def _format_plan(snapshot: Snapshot, options: ResetOptions, foreign: set[str], *
 
 def _unreachable_nodes(snapshot: Snapshot, options: ResetOptions) -> list[str]:
     return [name for name, facts in snapshot.nodes.items() if facts.host is None and name not in options.lost]
-
-
-def _require_reachable(snapshot: Snapshot, options: ResetOptions) -> None:
-    if unreachable := _unreachable_nodes(snapshot, options):
-        raise Unreachable(
-            f"node is unreachable: {snapshot.nodes[unreachable[0]].error}",
-            node=unreachable[0],
-            hint=f"Its services would keep running. Bring it back, or skip it with: --lost {','.join(unreachable)}",
-        )

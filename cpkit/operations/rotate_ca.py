@@ -38,7 +38,7 @@ from cpkit.pki.ca_rotation import (
     resume_ca_rotation,
 )
 from cpkit.pki.certificates import Authority, certificate_from_pem, is_issued_by
-from cpkit.pki.leaves import ADMIN, LEAF_NAMES, leaf_path
+from cpkit.pki.leaves import ADMIN, LEAF_NAMES, encoded, leaf_path
 from cpkit.processes import secrets_descriptor
 from cpkit.runs.history import unfinished_target
 from cpkit.runs.run import Confirm, Listener
@@ -272,7 +272,7 @@ def publish_cas(api: Api, bundle: str, listener: Listener) -> None:
 
     _wait_for(reason_to_wait, MANAGER, listener)
     if kubeconfig := (api.get(CLUSTER_INFO) or {}).get("data", {}).get("kubeconfig"):
-        changed = with_authority(kubeconfig, base64.b64encode(bundle.encode()).decode())
+        changed = with_authority(kubeconfig, encoded(bundle))
         api.request("PATCH", CLUSTER_INFO, {"data": {"kubeconfig": changed}})
 
 

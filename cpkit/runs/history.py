@@ -3,7 +3,7 @@
 import json
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -175,19 +175,14 @@ def find_run(name: str, cluster: str = "") -> RunRecord:
     """Find a run by its name or a prefix of it. Without a name, return the newest run."""
     matches = [directory for directory in run_directories(cluster) if directory.name.startswith(name)]
     if name and len(matches) > 1:
-        raise UsageError(
-            f"{name!r} matches several runs: {_join_names(matches)}",
-            hint="Use a longer prefix, or select the cluster with -i.",
-        )
+        names = ", ".join(directory.name for directory in matches[:5]) + (" and others" if len(matches) > 5 else "")
+        hint = "Use a longer prefix, or select the cluster with -i."
+        raise UsageError(f"{name!r} matches several runs: {names}", hint=hint)
     record = read_run(matches[0]) if matches else None
     if record is None:
         what = f"run {name!r}" if name else "run"
         raise UsageError(f"no {what} found for {cluster or 'any cluster'}", hint="List all runs: cpkit runs list")
     return record
-
-
-def _join_names(directories: Sequence[Path]) -> str:
-    return ", ".join(directory.name for directory in directories[:5]) + (" and others" if len(directories) > 5 else "")
 
 
 TARGET_AGE = 24 * 3600.0  # seconds

@@ -4,19 +4,16 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from cpkit.change.members import MemberAccess
 from cpkit.errors import CpkitError, Refused
-from cpkit.etcd.client import EtcdRefused, EtcdTimeout, EtcdUnavailable, MemberRow
+from cpkit.etcd.client import EtcdRefused, EtcdTimeout, EtcdUnavailable, MemberClient, MemberRow
 from cpkit.inventory.cluster import Node
 from cpkit.runs.run import Meter
 from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import connect
 from cpkit.waiting import scaled
-
-if TYPE_CHECKING:
-    from cpkit.etcd.client import MemberClient
 
 T = TypeVar("T")
 MEMBER_TIMEOUT = 60.0  # seconds; etcd may reject a membership change for 5 s after the previous one
@@ -38,7 +35,7 @@ class EtcdMembership:
     def add_learner(self, url: str) -> tuple[MemberRow, ...]:
         """Add a learner at this peer URL unless the member exists, and return the member list."""
 
-        def attempt(client: "MemberClient") -> tuple[MemberRow, ...]:
+        def attempt(client: MemberClient) -> tuple[MemberRow, ...]:
             listed = client.members()
             if any(url in member.peer_urls for member in listed):
                 return listed
@@ -53,7 +50,7 @@ class EtcdMembership:
     def promote(self, url: str) -> None:
         """Promote the member at this URL once it has caught up."""
 
-        def attempt(client: "MemberClient") -> None:
+        def attempt(client: MemberClient) -> None:
             joiner = next((member for member in client.members() if url in member.peer_urls), None)
             if joiner is None:
                 raise Refused(f"the etcd member at {url} no longer exists", hint="Run the same command again.")
@@ -68,13 +65,13 @@ class EtcdMembership:
         self._retry(attempt, CATCH_UP_TIMEOUT)
 
     def remove(self, member: str) -> None:
-        def attempt(client: "MemberClient") -> None:
+        def attempt(client: MemberClient) -> None:
             if any(row.id == member for row in client.members()):
                 client.remove(member)
 
         self._retry(attempt, MEMBER_TIMEOUT)
 
-    def _retry(self, attempt: "Callable[[MemberClient], T]", timeout: float) -> T:
+    def _retry(self, attempt: Callable[[MemberClient], T], timeout: float) -> T:
         """Try each member in turn, and retry temporary errors until the timeout."""
         deadline = time.monotonic() + scaled(timeout)
         while self._names:

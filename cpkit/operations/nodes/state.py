@@ -75,7 +75,7 @@ def with_planned_members(snapshot: Snapshot, names: Collection[str]) -> Snapshot
         name = row.name or row.id
         if name not in names or snapshot.member_node(row) or member_row(snapshot, name) != row:
             continue
-        address = row.peer_urls[0].split("//", 1)[-1].rsplit(":", 1)[0]
+        address = row.hosts[0]
         error = "the member's address is not in the inventory"
         nodes = {other: _without_peers(facts, [name]) for other, facts in snapshot.nodes.items()}
         snapshot = replace(

@@ -60,7 +60,6 @@ def reconfigure(
     cluster: Cluster, options: ReconfigureOptions, listener: Listener, *, confirm: Confirm
 ) -> ReconfigureResult:
     """Apply the inventory to all hosts. Calling this again resumes an interrupted run."""
-    ansible.program()
     command = ansible.equivalent(ansible.play_on(cluster, "reconfigure.yml"))
     with open_change(cluster, "reconfigure", listener) as plays:
         run = plays.run

@@ -40,11 +40,15 @@ def recover_quorum(
     """Rebuild etcd from its most up-to-date member, or resume doing so. Return None for a dry run."""
     facts = read_restore_facts(cluster, ())
     gone = frozenset(name for name in options.lost if name in facts and facts[name].error)
-    begun = restore_in_progress(facts)
-    if begun:
+
+    def restore(base: Manifest, ask: Confirm) -> RestoreResult:
+        wanted = RestoreOptions(options.location, base, options.decrypt_with, lost=gone, ignore=options.ignore)
+        return restore_etcd(cluster, wanted, listener, confirm=ask)
+
+    if begun := restore_in_progress(facts):
         with open_store(options.location) as store:
             base = find_backup(store, begun.backup, trust=Trust(cluster.spec.backup_signers, listener.say))
-        return _restore_survivor(cluster, options, gone, base, listener, confirm)
+        return restore(base, confirm)
     require_unlocked(cluster)
     with open_change(cluster, "etcd-recover", listener) as plays:
         with plays.step("Confirm that quorum is lost"):
@@ -65,7 +69,7 @@ def recover_quorum(
         """Refuse if quorum is back, because the restore would undo newer writes."""
         quorum_loss(collect(cluster))
 
-    return _restore_survivor(cluster, options, gone, taken.manifest, listener, refuse_quorum)
+    return restore(taken.manifest, refuse_quorum)
 
 
 def _confirm_loss(cluster: Cluster, listener: Listener) -> Loss:
@@ -76,15 +80,3 @@ def _confirm_loss(cluster: Cluster, listener: Listener) -> Loss:
         time.sleep(PAUSE)
         loss = quorum_loss(collect(cluster))
     return loss
-
-
-def _restore_survivor(
-    cluster: Cluster,
-    options: RecoverOptions,
-    gone: frozenset[str],
-    base: Manifest,
-    listener: Listener,
-    confirm: Confirm,
-) -> RestoreResult:
-    restore_options = RestoreOptions(options.location, base, options.decrypt_with, lost=gone, ignore=options.ignore)
-    return restore_etcd(cluster, restore_options, listener, confirm=confirm)

@@ -47,7 +47,7 @@ from cpkit.operations.restore.checks import (
 )
 from cpkit.pki.leaves import KUBELET_CLIENT_BINDING
 from cpkit.processes import secrets_descriptor
-from cpkit.runs.run import Confirm, Listener, Meter, Run, step_reporter
+from cpkit.runs.run import Confirm, Listener, Meter, Run
 from cpkit.snapshot.collect import collect
 from cpkit.snapshot.etcd import open_member
 from cpkit.snapshot.in_progress import RestoreInProgress, restore_in_progress
@@ -215,12 +215,11 @@ class CheckedRestore:
 def restore_etcd(cluster: Cluster, options: RestoreOptions, listener: Listener, *, confirm: Confirm) -> RestoreResult:
     """Restore a backup on all nodes at once, or finish an interrupted restore."""
     with open_store(options.location) as store, open_change(cluster, "restore", listener, hint=RESUME) as plays:
-        run = plays.run
-        checked = _check_everything(cluster, options, listener, store, run)
+        checked = _check_everything(plays, options, store)
         plan = format_plan(cluster, options, checked)
         if options.dry_run:
             listener.say(plan)
-            return _result(run, checked)
+            return _result(plays.run, checked)
         confirm(plan)
         now = read_restore_facts(cluster_without_lost(cluster, options.lost), COMPARED_FILES)
         if any(_what_others_change(now[name]) != _what_others_change(was) for name, was in checked.facts.items()):
@@ -235,11 +234,9 @@ def _what_others_change(facts: RestoreFacts) -> tuple[object, ...]:
     return facts.error, facts.digests, facts.storage, facts.duplicate_manifests, progress
 
 
-def _check_everything(
-    cluster: Cluster, options: RestoreOptions, listener: Listener, store: Store, run: Run
-) -> CheckedRestore:
+def _check_everything(plays: Plays, options: RestoreOptions, store: Store) -> CheckedRestore:
     """Run every check that is possible before anything is stopped."""
-    step = step_reporter(run, listener)
+    cluster, listener, step = plays.cluster, plays.listener, plays.step
     left = cluster_without_lost(cluster, options.lost)
     with step("Check the nodes"):
         facts = read_restore_facts(left, COMPARED_FILES)
