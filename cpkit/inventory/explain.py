@@ -10,11 +10,7 @@ from pydantic import ValidationError
 from cpkit.inventory.hosts import Place, Problem
 from cpkit.inventory.schema import HostGroup
 from cpkit.inventory.secrets import LOGINS
-from cpkit.inventory.spec import (
-    ClusterSpec,
-    Hint,
-    annotations_of,
-)
+from cpkit.inventory.spec import ClusterSpec, Hint, annotations_of
 
 # Pydantic's own messages use Python's terms.
 _BOOLEAN, _NUMBER = "must be true or false", "must be a whole number"

@@ -19,11 +19,7 @@ from cpkit.inventory.hosts import Host, Place, Problem, locate, origin
 from cpkit.inventory.precedence import overridden, settle
 from cpkit.inventory.schema import HOSTS_FILE
 from cpkit.inventory.secrets import UNSAFE_HINT, altered_secrets, is_secret, sources
-from cpkit.inventory.spec import (
-    ROLES,
-    ClusterSpec,
-    ConnectionSpec,
-)
+from cpkit.inventory.spec import ROLES, ClusterSpec, ConnectionSpec
 from cpkit.inventory.vault import LOCKED, MARKS, decrypted, is_locked, open_vaults
 from cpkit.paths import ansible_root
 

@@ -2,12 +2,7 @@
 
 from typing import Annotated, Any
 
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    TypeAdapter,
-    WithJsonSchema,
-)
+from pydantic import BaseModel, ConfigDict, TypeAdapter, WithJsonSchema
 
 from cpkit.inventory.spec import ClusterSpec, ConnectionSpec
 

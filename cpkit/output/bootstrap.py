@@ -9,7 +9,6 @@ from cpkit.text import counted, join
 
 
 def bootstrap_summary(inventory: str, options: BootstrapOptions, result: BootstrapResult) -> str:
-
     changed = counted(result.changed, "change")
     if options.dry_run:
         return f"\nDry run: {changed} would be made; nothing was changed. {result.seconds:.1f} s"
@@ -35,7 +34,6 @@ def bootstrap_summary(inventory: str, options: BootstrapOptions, result: Bootstr
 
 
 def reset_summary(inventory: str, name: str, result: ResetResult) -> str:
-
     if not result.done:
         return format_dry_run(result.plan, result.command)
     lines = [f"\n{name} is down, {result.seconds:.1f} s. Its data is in {ASIDE} on each host."]

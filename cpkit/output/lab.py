@@ -20,7 +20,6 @@ def lab_page(lab: Lab) -> Text:
 
 
 def lab_json(lab: Lab) -> dict[str, Any]:
-
     return {
         "lab": lab.layout.name,
         "network": str(lab.layout.network),

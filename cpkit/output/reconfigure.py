@@ -45,7 +45,6 @@ def drift_json(plan: DriftPlan) -> dict[str, Any]:
 
 
 def reconfigure_summary(inventory: str, result: ReconfigureResult, *, dry_run: bool) -> str:
-
     lines = format_drift(result.plan)
     if not result.plan.rounds:
         return "\n".join(lines)

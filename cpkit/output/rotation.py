@@ -15,7 +15,6 @@ from cpkit.text import counted
 
 
 def renewal_summary(inventory: str, cluster: str, options: RotateCertsOptions, result: RotateCertsResult) -> str:
-
     written = [f"Kubeconfig: {result.kubeconfig}"] if result.kubeconfig else []
     if not result.plan.order:
         return "\n".join(
@@ -36,7 +35,6 @@ def renewal_summary(inventory: str, cluster: str, options: RotateCertsOptions, r
 
 
 def ca_rotation_summary(inventory: str, cluster: Cluster, result: RotateCaResult) -> str:
-
     what = ", ".join(WORDS[name] for name in result.plan.names)
     if not result.availability:
         lines = [f"{cluster.name}: an earlier run has already replaced {what}."]
@@ -73,7 +71,6 @@ def ca_rotation_summary(inventory: str, cluster: Cluster, result: RotateCaResult
 def external_ca_summary(
     inventory: str, cluster: str, directory: Path, result: ExternalCaResult, *, dry_run: bool
 ) -> str:
-
     if result.requested:
         first, count = result.requested[0], counted(len(result.requested), "certificate")
         if dry_run:

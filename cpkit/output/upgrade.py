@@ -60,7 +60,6 @@ def _target_json(target: Target) -> dict[str, str]:
 
 
 def upgrade_summary(inventory: str, cluster: Cluster, options: UpgradeOptions, result: UpgradeResult) -> list[str]:
-
     plan, target = result.plan, result.plan.target
     if options.dry_run and plan.todo:
         return [format_dry_run("\n".join(format_upgrade_plan(plan)), result.command)]

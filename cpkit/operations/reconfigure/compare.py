@@ -9,10 +9,7 @@ from cpkit import ansible
 from cpkit.change.binaries import fetch_binaries, refuse_flags
 from cpkit.change.components import Target
 from cpkit.change.leaves import renewal_pass
-from cpkit.change.refusals import (
-    refuse_runtimes,
-    refuse_version_changes,
-)
+from cpkit.change.refusals import refuse_runtimes, refuse_version_changes
 from cpkit.change.rolling import pending_nodes
 from cpkit.errors import CpkitError, Refused, Unreachable, require_known
 from cpkit.health.bootstrap import bootstrap_stage

@@ -14,10 +14,7 @@ from cpkit.change.kubelets import require_ready
 from cpkit.change.leaves import renewal_pass
 from cpkit.change.passes import run_passes
 from cpkit.change.plays import Plays
-from cpkit.change.refusals import (
-    raise_refusals,
-    require_inventory_versions,
-)
+from cpkit.change.refusals import raise_refusals, require_inventory_versions
 from cpkit.change.rolling import BRING_BACK, Halt, Turn, stop_after_node
 from cpkit.errors import CpkitError, Interrupted
 from cpkit.inventory.cluster import Cluster

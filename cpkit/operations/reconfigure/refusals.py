@@ -4,15 +4,10 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
-from cpkit.change.refusals import (
-    Refusal,
-)
+from cpkit.change.refusals import Refusal
 from cpkit.health.control_plane import issuer_problems
 from cpkit.layout.paths import POLICY_UNIT
-from cpkit.operations.reconfigure.changes import (
-    AUTHENTICATION,
-    Change,
-)
+from cpkit.operations.reconfigure.changes import AUTHENTICATION, Change
 from cpkit.snapshot.model import Snapshot
 
 UNITS = "/etc/systemd/system"

@@ -9,13 +9,7 @@ from cpkit.binaries.fetch import newest_patch
 from cpkit.change.components import Round, Target, allowed_downgrade, component_on_node
 from cpkit.change.drain import budget_warnings
 from cpkit.change.kubelets import outdated_kubelets
-from cpkit.change.refusals import (
-    Refusal,
-    format_refusals,
-    raise_refusals,
-    refuse_bare_pods,
-    refuse_runtimes,
-)
+from cpkit.change.refusals import Refusal, format_refusals, raise_refusals, refuse_bare_pods, refuse_runtimes
 from cpkit.change.rolling import GATE_TIMEOUT, pending_nodes
 from cpkit.change.workloads import ClosedBudget, budgets_on
 from cpkit.errors import UsageError, require_known
