@@ -183,7 +183,7 @@ def test_a_downgrade_is_stored_by_every_member_and_can_be_cancelled(cluster: Etc
     for _ in range(2):  # a resumed run enables it again
         enable_etcd_downgrade(cluster.access, Version(3, 5, 26))
         assert states() == {("3.5.0", "3.5.0")}
-    with pytest.raises(Refused, match=r"a downgrade of etcd to 3\.5 is enabled"):
+    with pytest.raises(Refused, match=r"an etcd downgrade to 3\.5 is already enabled"):
         enable_etcd_downgrade(cluster.access, Version(3, 4, 0))
     cancel_etcd_downgrade(cluster.access)
     wait_for_state(("3.6.0", ""))
