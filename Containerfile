@@ -1,6 +1,6 @@
 # The image of cpkit's operator. From a checkout of cpkit:
 #   podman build --tag registry.example.org/cpkit:0.1 .
-# BASE is any Debian or Ubuntu with Python 3.11 or newer. To install without a package index, build in a folder of wheels
+# BASE is any Debian or Ubuntu with Python 3.11 or newer. To install without a package index, build in a directory of wheels
 # with PACKAGE=cpkit, PIP_NO_INDEX=1 and PIP_FIND_LINKS=/tmp/cpkit.
 ARG BASE=docker.io/library/python:3.13-slim-bookworm
 FROM ${BASE}

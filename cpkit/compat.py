@@ -40,11 +40,11 @@ NAMES = {
 WITHOUT_VALUE = "--other-machines"
 
 _SCHEDULE = "Take backups from the operator or from cron: see docs/backup.md, On a schedule."
-_OPEN = "Serve the backup for kubectl instead: cpkit backup open BACKUP"
+_OPEN = "Browse the backup with kubectl instead: cpkit backup open BACKUP"
 _PLAN = "cpkit upgrade rolling creates its own plan, shows it, and asks for confirmation."
 _PAUSE = "Upgrade node by node instead: cpkit upgrade rolling --only NODE"
 _FAILED = "Press Ctrl-C to stop after the current node. To resume, run the same command again."
-_STREAM = "Name a backup instead: cpkit restore etcd BACKUP"
+_STREAM = "Specify a backup instead: cpkit restore etcd BACKUP"
 _THRESHOLD = "Members that would free little space are skipped; --force includes them."
 REMOVED = {
     "resume": "To resume, run the interrupted command again. To find that command: cpkit runs list",

@@ -58,5 +58,8 @@ def read_secrets(descriptor: int, what: str = "file") -> dict[str, str]:
     except (OSError, ValueError):
         body = None
     if not isinstance(body, dict):
-        raise CpkitError(f"descriptor {descriptor} contains no {what}", hint="Only cpkit itself can pass it.")
+        raise CpkitError(
+            f"descriptor {descriptor} contains no {what}",
+            hint="This descriptor is internal to cpkit and cannot be passed manually.",
+        )
     return body

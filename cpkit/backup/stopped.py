@@ -78,7 +78,7 @@ def open_copy(connection: Connection, cluster: Cluster, member: Unit, log: Path)
         if outcome.failures:
             error = ansible.failure(outcome)
             error.hint = (
-                f"If etcd is serving again, repeat the command. Otherwise see on the node: journalctl -u {UNIT}"
+                f"If etcd is serving again, repeat the command. Otherwise, run on the node: journalctl -u {UNIT}"
             )
             raise error
         credentials = etcd.credentials(connection, timeout=CALL_TIMEOUT)

@@ -256,7 +256,7 @@ def from_release_site(target: Target, workspace: Path, progress: Progress) -> Or
     with open_website(f"{url}/v{target.version}", workspace, progress) as site:
         listed = re.search(rf"^([0-9a-f]{{64}}) [ *]{re.escape(file)}$", site.read(sums), re.MULTILINE)
         if listed is None:
-            raise CpkitError(f"{sums} does not list {file}", hint="Check the version and the architecture.")
+            raise CpkitError(f"{sums} has no checksum for {file}", hint="Check the version and the architecture.")
         site.copy(file, download, listed[1])
     if directory:
         extract(download, _empty(workspace / "unpacked"))

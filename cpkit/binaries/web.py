@@ -119,7 +119,7 @@ class Website:
                 text += chunk
                 if len(text) > LONGEST_TEXT:
                     raise CpkitError(
-                        f"{without_password(url)} is longer than {LONGEST_TEXT >> 20} MiB", hint=SOURCE_HINT
+                        f"{without_password(url)} is larger than {LONGEST_TEXT >> 20} MiB", hint=SOURCE_HINT
                     )
         return text.decode(errors="replace")
 

@@ -184,8 +184,8 @@ def require_evicted_back(cluster: Cluster, *, timeout: float | None = None, besi
         _requeue(cluster, find_short())
     if short := wait_for(find_short, lambda short: not short, timeout=timeout or EVICTED_TIMEOUT, exact=bool(timeout)):
         raise CpkitError(
-            f"Pods are missing since {join(noted)} was drained: {join(map(str, short))}",
-            hint="See if new Pods were rejected: kubectl get events --all-namespaces --field-selector "
+            f"Pods have been missing since {join(noted)} was drained: {join(map(str, short))}",
+            hint="Check whether new Pods were rejected: kubectl get events --all-namespaces --field-selector "
             f"reason=FailedCreate\n  No other node was drained. Once they run, run the same command again. {LONGER}",
         )
     for name in noted:

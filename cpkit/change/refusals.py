@@ -42,7 +42,7 @@ def refuse_bare_pods(pods: Iterable[Pod], nodes: Collection[str]) -> Iterator[Re
         if pod.node in nodes and pod.bare:
             bare.setdefault((pod.node, pod.namespace), []).append(pod.name)
     for (node, namespace), names in bare.items():
-        text = f"cannot drain: no controller would recreate {join(names)} in namespace {namespace}"
+        text = f"cannot drain the node: no controller would recreate {join(names)} in namespace {namespace}"
         hint = f"Move such Pods to a Deployment, or delete them: kubectl delete pod --namespace {namespace}"
         yield Refusal("pods", text, f"{hint} {' '.join(names)}", node)
 

@@ -6,7 +6,7 @@ For each pass, until no host is pending:
            ▲                             leadership       playbook    healthy          │
            └───────────────────────────────────────────────────────────────────────────┘
 
-A pass says whether it needs the drain and the transfer. Any failure stops the run.
+A pass specifies whether it needs the drain and the transfer. Any failure stops the run.
 """
 
 import signal
@@ -37,7 +37,7 @@ class Pass:
 
     name: str  # for example "Renew certificates"
     playbook: str
-    # Whether a host has the change. It must be pure, and is called only for hosts that responded.
+    # Whether a host is already changed. It must be pure, and is called only for hosts that responded.
     done: Callable[[Snapshot, str], bool] = lambda _snapshot, _node: True
     variables: Mapping[str, Any] = field(default_factory=dict)
     tags: str = ""
@@ -206,14 +206,14 @@ class Engine:
         return snapshot
 
     def _wait_until_back(self, turn: Turn) -> Snapshot:
-        """Wait until the hosts have the change and are healthy."""
+        """Wait until the change has taken effect and the hosts are healthy."""
 
         def judge(latest: Snapshot) -> Sequence[Finding]:
             findings: list[Finding] = []
             for node in turn.nodes:
                 findings += gate.gate_after(latest, node, ignore=turn.ignore, pods=turn.change.stops_kubelet)
                 if is_known(latest, node) and not turn.change.done(latest, node):
-                    text = "the playbook succeeded, but the host does not have the change"
+                    text = "the playbook succeeded, but the change did not take effect on the host"
                     findings.append(Finding("rolling.done", node, "fail", text))
             return findings
 
@@ -273,5 +273,7 @@ def _next_nodes(change: Pass, pending: Sequence[str], snapshot: Snapshot) -> tup
     known = tuple(name for name in pending if is_known(snapshot, name))
     if not known:
         facts = snapshot.nodes[pending[0]]
-        raise Unreachable(f"cannot tell if the host has the change: {facts.error}", node=facts.name, hint=facts.hint)
+        raise Unreachable(
+            f"cannot determine whether the host was changed: {facts.error}", node=facts.name, hint=facts.hint
+        )
     return known[: change.batch if known[0] in snapshot.workers else 1]

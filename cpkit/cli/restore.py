@@ -91,7 +91,7 @@ def etcd(
     if abort:
         with view:
             aborted = abort_restore(cluster, view, confirm=ask, lost=lost_nodes)
-        print_result(output, f"{cluster.name} is back on its data from before the restore.", **asdict(aborted))
+        print_result(output, f"{cluster.name} was rolled back to its data from before the restore.", **asdict(aborted))
         return
     location = store_location_of(store, cluster.spec)
     with open_store(location) as opened:

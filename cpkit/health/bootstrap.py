@@ -49,7 +49,7 @@ def refuse_unknown_members(snapshot: Snapshot) -> None:
             name = row.name or row.id
             text = f"etcd has a member {name} at {join(row.peer_urls)}"
             raise Refused(
-                f"{text}, which is not a control-plane node of the inventory",
+                f"{text}, which is not a control-plane node in the inventory",
                 hint=f"Add that node to the inventory again or, if it is permanently lost: cpkit node remove {name}",
             )
 

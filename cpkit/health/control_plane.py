@@ -76,7 +76,9 @@ def versions(context: NodeContext) -> Iterator[Verdict]:
     odd = {name: state.running for name, state in components.items() if state.running not in {wanted, ""}}
     staged = [name for name, state in components.items() if state.selected not in {state.running, ""}]
     if idle:
-        yield unknown(f"the version of {join(idle)} is unknown", "Start the component: only a running one reports it.")
+        yield unknown(
+            f"the version of {join(idle)} is unknown", "Start the component so that it can report its version."
+        )
     if odd:
         text = f"running {join(f'{name} {version}' for name, version in odd.items())}; the inventory specifies {wanted}"
         yield warn(text, "Finish the upgrade, or set cluster_kubernetes_version to the running version.")

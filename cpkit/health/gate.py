@@ -31,7 +31,7 @@ def gate_before(
     control-plane node while another one serves. The node's own state must let its services start again, except for
     the checks in `ignore`, which the change will fix.
     """
-    require_known([node], snapshot.names, "a node of the inventory")
+    require_known([node], snapshot.names, "a node in the inventory")
     require_known(ignore, CHECKS, "a check")
     balancer = node in snapshot.plan.load_balancers
     rule = _balancer_floor(snapshot, node) if balancer else _control_plane_floor(snapshot, node, restart=restart)
@@ -68,7 +68,7 @@ def gate_after(
     Checks in `ignore` failed before the change, so they say nothing about it. With `pods`, the node must also be able
     to run Pods.
     """
-    require_known([node], snapshot.names, "a node of the inventory")
+    require_known([node], snapshot.names, "a node in the inventory")
     require_known(ignore, CHECKS, "a check")
     findings = judge(snapshot, [name for name in gate_checks("after") if name not in ignore], nodes={node})
     own = tuple(finding for finding in findings if finding.node == node)

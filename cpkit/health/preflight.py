@@ -459,7 +459,7 @@ def names_unique(snapshot: PreflightSnapshot) -> Verdicts:
         alike["machine ID", facts.machine_id].append(state.name)
     hints = {
         "hostname": "Run `hostnamectl set-hostname NAME`. Leases and API servers are identified by hostname.",
-        "machine ID": "A clone, or a host listed twice. On a clone: `rm /etc/machine-id; systemd-machine-id-setup`.",
+        "machine ID": "The host is listed twice or cloned. On a clone: `rm /etc/machine-id; systemd-machine-id-setup`.",
     }
     for state, facts in readable(snapshot):
         shared = False

@@ -205,7 +205,8 @@ def joining(members: Membership, names: Sequence[str]) -> tuple[MembershipStage,
         _refuse_without_quorum(now)
         if len(now.voters) >= MOST:
             raise Refused(
-                f"etcd already has {len(now.voters)} voters; the maximum is {MOST}", hint="More members slow etcd down."
+                f"etcd already has {len(now.voters)} voters; the maximum is {MOST}",
+                hint="Additional members would slow down etcd writes.",
             )
         absent = [member.name for member in now.voters if member.state is not State.HEALTHY]
         if absent and not with_member(now, name, State.SILENT).has_quorum:

@@ -13,7 +13,7 @@ class Remedies:
     same_flags = "Review the changes with cpkit plan, then run cpkit reconfigure."
     same_encryption = "Finish the encryption key rotation: cpkit encryption rotate"
     signer = (
-        "Restore the key. If you want to store it elsewhere, next disable the signer in the inventory\n"
+        "Restore the key. To store it elsewhere afterward, disable the signer in the inventory\n"
         "  (kube_controller_manager_extra_args: {controllers:\n"
         '  "*,bootstrapsigner,tokencleaner,-certificatesigningrequest-signing-controller"}), run cpkit reconfigure,\n'
         "  and remove the key again."
@@ -21,7 +21,7 @@ class Remedies:
     forwarding = "Run cpkit reconfigure to enable it."
     register = "Run cpkit reconfigure to register the node again."
     label = "Run cpkit reconfigure."
-    fast_disk = "Give etcd a fast, dedicated disk: slow disks cause elections. cpkit preflight measures it."
+    fast_disk = "Give etcd a fast, dedicated disk: slow disks cause leader elections. cpkit preflight measures it."
     quota = "etcd_quota_backend_bytes"
     odd_members = "See: cpkit node add --help, cpkit node remove --help"
     start_etcd = "systemctl start etcd"
@@ -74,7 +74,7 @@ class KubeadmRemedies(Remedies):
     same_files = "Copy the correct files from another node."
     same_flags = f"Compare {MANIFESTS}/kube-apiserver.yaml across the nodes."
     same_encryption = (
-        "Use the same --encryption-provider-config everywhere: an API server with other keys cannot read Secrets."
+        "Use the same --encryption-provider-config everywhere: an API server with different keys cannot read Secrets."
     )
     signer = f"Restore the key, or remove the --cluster-signing-* flags from {MANIFESTS}/kube-controller-manager.yaml."
     forwarding = "Run `sysctl -w net.ipv4.ip_forward=1`, and persist the setting in /etc/sysctl.d."

@@ -77,7 +77,7 @@ class BootstrapResult:
     changed: int
     seconds: float
     findings: tuple[Finding, ...]
-    availability: str  # of the API, if it was running before
+    availability: str  # API availability during the run, if the API was already up
     kubeconfig: Path
     directory: Path
     command: str  # the equivalent ansible-playbook command
@@ -99,7 +99,7 @@ def bootstrap(cluster: Cluster, options: BootstrapOptions, listener: Listener, *
             try:
                 progress = _require_possible(cluster, snapshot)
             except CpkitError:
-                # The error's advice assumes that the hosts belong to this cluster, so check that first.
+                # The error's hint assumes that the hosts belong to this cluster, so check that first.
                 require_preflight(cluster, listener, ignore=frozenset(IGNORABLE), quick=True)
                 raise
         with plays.step("Run the preflight checks"):
@@ -173,7 +173,7 @@ def _skippable_hosts(snapshot: Snapshot) -> set[str]:
 
 
 def _await_health(cluster: Cluster, listener: Listener) -> tuple[Finding, ...]:
-    """Wait until the cluster is healthy, ignoring the unreachable hosts that it can do without."""
+    """Wait until the cluster is healthy, ignoring the unreachable hosts that it does not need."""
 
     def check(snapshot: Snapshot) -> tuple[Finding, ...]:
         skipped = _skippable_hosts(snapshot)

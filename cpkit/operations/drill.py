@@ -167,11 +167,11 @@ def choose_scratch(named: Path | None, snapshot: int) -> Path:
         raise Refused(f"{path} is not in memory ({kind or 'unknown file system'})", hint=hint)
     free = shutil.disk_usage(path).free
     if free < needed:
-        raise Refused(f"{path} has {free // MIB} MiB free, {needed // MIB} MiB are needed", hint=hint)
+        raise Refused(f"{path} has {free // MIB} MiB free, but {needed // MIB} MiB is needed", hint=hint)
     meminfo = dict(line.split(":") for line in Path("/proc/meminfo").read_text(encoding="ascii").splitlines())
     available = int(meminfo["MemAvailable"].split()[0]) * 1024
     if available < needed + PROCESSES:
-        text = f"{available // MIB} MiB of memory are available, {(needed + PROCESSES) // MIB} MiB are needed"
+        text = f"{available // MIB} MiB of memory is available, but {(needed + PROCESSES) // MIB} MiB is needed"
         raise Refused(text, hint="Free up memory, or use another host that can reach the backup location.")
     return path
 

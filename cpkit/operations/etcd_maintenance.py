@@ -55,7 +55,7 @@ def etcd_change(cluster: Cluster, operation: str, listener: Listener, *, dry_run
         try:
             yield EtcdChange(members_over_ssh(cluster), run, step_reporter(run, listener))
         except KeyboardInterrupt:  # Interrupted releases the lock, which is safe because etcd calls are never half done
-            hint = f"To continue, run the same command again.\n  Journal: {run.directory}"
+            hint = f"Run the same command again to resume.\n  Journal: {run.directory}"
             raise Interrupted("interrupted", hint=hint) from None
 
 

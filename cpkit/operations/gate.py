@@ -30,7 +30,7 @@ class Question:
 def ask_gate(cluster: Cluster, question: Question) -> tuple[Finding, ...]:
     """Wait for a gate to open, and return its last findings."""
     names = dict.fromkeys([*(node.name for node in cluster.nodes), *cluster.members])
-    require_known([question.node], names, "a node of the inventory")
+    require_known([question.node], names, "a node in the inventory")
     require_known(question.ignore, CHECKS, "a check")
     snapshot: Snapshot | None = None
     findings: tuple[Finding, ...] = ()

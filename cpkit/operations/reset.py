@@ -55,7 +55,7 @@ class ResetResult:
 def reset(cluster: Cluster, options: ResetOptions, listener: Listener, *, confirm: Confirm) -> ResetResult:
     """Stop a cluster and move its files aside. The same command resumes an interrupted run."""
     ansible.program()
-    require_known(options.lost, [node.name for node in cluster.nodes], "a node of the inventory")
+    require_known(options.lost, [node.name for node in cluster.nodes], "a node in the inventory")
     require_unlocked(cluster)
     snapshot = collect_until(cluster, lambda state: not _unreachable_nodes(state, options), timeout=REACHABLE_TIMEOUT)
     if unreachable := _unreachable_nodes(snapshot, options):

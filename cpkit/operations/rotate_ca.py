@@ -77,7 +77,7 @@ EMBEDDED = f"{ADMIN}#certificate-authority"  # the CA embedded in admin.conf
 TIMEOUT = 10.0
 HANDSHAKE_TIMEOUT = 180.0  # services reload files within a minute
 NODE_USER = "system:node:"
-RUN_AGAIN = "Run the same command again to continue."
+RUN_AGAIN = "Run the same command again to resume."
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ def _require_ca_keys(snapshot: Snapshot, wanted: tuple[Name, ...]) -> None:
             if ca.path in paths and ca.key != "match":
                 state = {"absent": "is not on the node", "mismatch": "does not match it"}.get(ca.key, "is invalid")
                 hint = "cpkit can replace only CAs whose keys are on the nodes. Nothing was changed."
-                raise Refused(f"the key of {ca.path} {state}", node=facts.name, hint=hint)
+                raise Refused(f"the private key of {ca.path} {state}", node=facts.name, hint=hint)
 
 
 def trusted_cas(facts: NodeFacts, name: Name) -> tuple[str, ...]:
@@ -394,7 +394,7 @@ def refuse_old_kubelets(clients: Iterable[OldClient], inventory: Collection[str]
         raise Refused(
             f"{', '.join(nodes)} may lose API access: it is not in the inventory, and may still need the old CA",
             hint="Add it to the inventory, and run the same command again. If it already has a certificate from\n"
-            "  the new CA, or is permanently gone, add: --distrust-now",
+            "  the new CA, or is permanently lost, add: --distrust-now",
         )
 
 
@@ -514,7 +514,7 @@ def format_ca_plan(cluster: Cluster, plan: CaPlan, pause: float) -> str:
             lines.append("     to continue, run the same command again, or skip the pause with --distrust-now")
     lines.append("  After each stage, handshakes with old and new credentials verify every node.")
     if manual := format_manual_steps(cluster, plan.names):
-        lines += ["  Clients that have only the old keys work until stage 3. Before then, update:", *manual]
+        lines += ["  Clients with only the old keys keep working until stage 3. Before then, update:", *manual]
     return "\n".join(lines)
 
 

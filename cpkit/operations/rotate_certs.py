@@ -118,7 +118,11 @@ def require_ca_keys(snapshot: Snapshot, nodes: tuple[str, ...], hint: str = "") 
     for node in nodes:
         for ca in snapshot.nodes[node].certificates:
             if ca.path in signing and ca.key == "absent":
-                raise Refused(f"cannot sign: the key of {short_path(ca.path)} is missing", node=node, hint=hint)
+                raise Refused(
+                    f"cannot sign certificates: the private key of {short_path(ca.path)} is missing",
+                    node=node,
+                    hint=hint,
+                )
 
 
 def format_rotation_plan(cluster: str, plan: RotationPlan) -> str:

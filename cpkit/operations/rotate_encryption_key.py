@@ -47,7 +47,7 @@ READ_TIMEOUT = 10.0
 SLOW_NODE_TIMEOUT = 30.0
 POLL_INTERVAL = 2.0
 PAGE = 100
-RUN_AGAIN = "Run the same command again to continue."
+RUN_AGAIN = "Run the same command again to resume."
 
 METRIC = "apiserver_encryption_config_controller_last_config_info"
 LOADED = re.compile(rf'^{METRIC}\{{.*?[{{,]hash="(?:sha256:)?([0-9a-f]+)"', re.MULTILINE)
@@ -88,7 +88,7 @@ def read_encryption(cluster: Cluster, api: Api) -> dict[str, EncryptionReading]:
             try:
                 configuration = parse_encryption(text)
             except ValueError as error:
-                hint = "The file was edited manually."
+                hint = "The encryption configuration was edited manually."
                 return EncryptionReading(node.name, text, error=f"{ENCRYPTION}: {error}", hint=hint)
             with connection.tunnel(6443) as (host, port):
                 try:

@@ -40,7 +40,11 @@ def health_conditions(snapshot: Snapshot, findings: Sequence[Finding]) -> tuple[
     """Return the Healthy, FaultTolerant and CertificatesValid conditions."""
     certificates = [finding for finding in findings if finding.check.startswith("certs.")]
     first = first_to_expire(credentials(snapshot))
-    valid = f"the next certificate expires in {format_days(first.days_left or 0.0)}" if first else "none could be read"
+    valid = (
+        f"the next certificate expires in {format_days(first.days_left or 0.0)}"
+        if first
+        else "no certificate is readable"
+    )
     return (
         _judged("Healthy", findings, "AllChecksPassed", format_tolerance(snapshot)),
         _fault_tolerant(snapshot),

@@ -43,7 +43,7 @@ def encryption_text(status: EncryptionStatus, problems: list[str]) -> str:
             lines.append(f"{reading.node}  unknown: {reading.error}")
             continue
         keys = ", ".join(f"{key.name} ({key.fingerprint})" for key in config.keys)
-        use = "in use" if reading.in_use else "not loaded yet" if reading.loaded else "unknown whether it is in use"
+        use = "in use" if reading.in_use else "not loaded yet" if reading.loaded else "load status unknown"
         lines.append(
             f"{reading.node}  {', '.join(config.providers)}; {', '.join(config.resources)}; keys: {keys}; {use}"
         )

@@ -47,11 +47,11 @@ def ca_rotation_summary(inventory: str, cluster: Cluster, result: RotateCaResult
             f"  {client.user} from {client.address}, {client.seconds:.0f} s ago" for client in result.old_clients
         ]
         lines = [
-            f"{cluster.name}: {what}: the new keys sign, and both old and new are trusted ({result.seconds:.0f} s).",
+            f"{cluster.name}: {what}: new keys are in use, old keys are still trusted ({result.seconds:.0f} s).",
             *(["Clients that do not use a certificate from the new CA yet:", *clients] if clients else []),
             "Paused before distrusting the old CAs and keys. Before you continue, update:",
             *format_manual_steps(cluster, result.plan.names),
-            f"The runbook “Replace a CA” has the commands. Then continue{after}:",
+            f"For the commands, see docs/runbooks/replace-ca.md. Then continue{after}:",
             f"  cpkit rotate-certs -i {quote(inventory)} {option_names(result.plan.names)}",
         ]
     else:

@@ -57,7 +57,7 @@ def runs_text(records: Sequence[RunRecord], total: int) -> str:
         outcome, duration = f"{MARKS[run.outcome]} {run.outcome}", format_duration(run.seconds)
         lines.append(f"{run.name:36} {run.cluster:12} {outcome:13} {duration:>9}  {_failed(run.availability)}")
     if total > len(records):
-        lines.append(f"{total - len(records)} older: cpkit runs list --limit 0")
+        lines.append(f"{total - len(records)} more. To list all runs: cpkit runs list --limit 0")
     return "\n".join(lines)
 
 

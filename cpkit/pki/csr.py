@@ -75,7 +75,7 @@ def request_problem(request: str, leaf: Leaf) -> str:
     if not loaded.is_signature_valid:
         return "is not signed with its own key"
     more = loaded.subject != subject_of(leaf.profile) or asked != _comparable(leaf_extensions(leaf.profile))
-    return f"requests other privileges, with the subject {loaded.subject.rfc4514_string()}" if more else ""
+    return f"requests unexpected privileges, with the subject {loaded.subject.rfc4514_string()}" if more else ""
 
 
 def _comparable(extensions: Iterable[tuple[x509.ExtensionType, bool]]) -> set[object]:

@@ -159,7 +159,7 @@ def plan_key_rotation(nodes: Mapping[str, Configuration], target: str = "") -> K
         return KeyRotation(Key(f"key{number}", new_secret()), tuple(keys.values()), begun=False)
     new = keys.get(target) or keys[max(keys, key=_number)]
     if target not in keys and [_number(name) for name in keys].count(_number(new.name)) > 1:
-        raise Refused(f"cannot tell which of {', '.join(keys)} is the newest encryption key", hint=hint)
+        raise Refused(f"cannot determine which of {', '.join(keys)} is the newest encryption key", hint=hint)
     return KeyRotation(new, tuple(key for key in keys.values() if key != new), begun=True)
 
 

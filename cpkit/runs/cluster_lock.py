@@ -99,7 +99,7 @@ def require_unlocked(cluster: Cluster) -> tuple[str, ...]:
             raise Locked(
                 f"the cluster is locked by {holder.owner or 'an unknown user'}",
                 node=holder.node,
-                hint="Wait until that run has finished. If it is dead, release the lock: cpkit unlock",
+                hint="Wait until that run has finished. If its process has died, release the lock: cpkit unlock",
             )
     return tuple(holders)
 

@@ -20,7 +20,7 @@ class RestoreInProgress:
     backup: str
     stages: dict[str, str]
     aside: tuple[str, ...]  # where the old data is
-    revision: int = 0  # of the restored data
+    revision: int = 0  # the revision of the restored data
 
     def anywhere(self, stage: str) -> bool:
         return any(RestoreMarker(stage=current).reached(stage) for current in self.stages.values())

@@ -52,14 +52,14 @@ class Component:
     running: str = ""
     selected: str = ""
     emulates: str = ""  # the emulated minor version; empty without emulation
-    would_emulate: str = ""  # the same for the next start
+    would_emulate: str = ""  # the version that the next start would emulate
     installed: tuple[str, ...] = ()  # the versions on the node's disk
     before: str = ""  # the selected version before the node's last upgrade
 
 
 @dataclass(frozen=True)
 class Runtime:
-    """Who installed a host's containerd, and who else uses it."""
+    """Whether cpkit installed a host's containerd, and whether Docker shares it."""
 
     own: bool = False  # whether cpkit installed it
     docker: bool = False  # whether Docker uses it
@@ -130,10 +130,10 @@ class KubeNode:
     ready: bool
     reason: str = ""  # why it is not ready
     pressure: tuple[str, ...] = ()  # DiskPressure, MemoryPressure, PIDPressure, NetworkUnavailable
-    version: str = ""  # of its kubelet
+    version: str = ""  # the kubelet's version
     runtime: str = ""
     cordoned: bool = False
-    drained: bool = False  # by cpkit, which uncordons it afterward
+    drained: bool = False  # whether cpkit drained it and must uncordon it afterward
     pod_range: str = ""  # its Pod CIDR
     announced: bool = False  # whether flannel has announced the Pod CIDR to the other nodes
     labelled: bool = False  # has the control-plane role label
@@ -193,10 +193,10 @@ class Host:
     rotation: Rotation | None = None
     duplicate_manifests: dict[str, str] = field(default_factory=dict)  # path -> the component that it defines again
     outdated: tuple[str, ...] = ()  # controllers that have not restarted since their kubeconfig was renewed
-    disk: Disk | None = None  # of etcd's data directory
-    room: Disk | None = None  # for binaries
+    disk: Disk | None = None  # the disk that holds etcd's data directory
+    room: Disk | None = None  # the disk that holds the binaries
     kept: bool = False  # whether certificates replaced by a renewal are still kept
-    kept_encryption: bool = False  # the same for an encryption configuration
+    kept_encryption: bool = False  # whether a replaced encryption configuration is still kept
     kept_change: bool = False  # whether a change's replaced files are still kept: it is running or was interrupted
     etcd_data: bool | None = None  # whether etcd has a WAL
     etcd_forgot: bool = False  # whether etcd crashes because its WAL lacks acknowledged entries
@@ -612,7 +612,7 @@ class Fsync:
 
 @dataclass(frozen=True)
 class VipProbe:
-    """Who responded when a load balancer probed the VIP."""
+    """The hosts that responded when a load balancer probed the VIP."""
 
     address: str
     macs: tuple[str, ...] = ()

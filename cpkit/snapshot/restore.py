@@ -27,7 +27,7 @@ class RestoreMarker:
     backup: str = ""
     stage: str = ""
     aside: str = ""  # where the old data is
-    revision: int = 0  # of the restored data
+    revision: int = 0  # the revision of the restored data
     rejected: bool = False  # the restored data failed its check and no API server has used it
 
     @property

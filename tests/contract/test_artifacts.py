@@ -219,7 +219,7 @@ def test_the_newest_patch_is_asked_where_that_is_possible(site: Site, tmp_path: 
 
 def test_a_list_of_checksums_has_a_limit(site: Site, cache: Cache) -> None:
     site.files[site.path(TARGET, "etcd.sha256")] = SHA.encode() + b" " * LONGEST_TEXT
-    with pytest.raises(CpkitError, match="is longer than 4 MiB"):
+    with pytest.raises(CpkitError, match="is larger than 4 MiB"):
         fetch(TARGET, source=site.url, cache=cache)
 
 

@@ -330,19 +330,19 @@ def hostile_request(
         (
             "admin.conf",
             lambda: hostile_request("admin.conf", [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "system:masters")]),
-            "requests other privileges, with the subject .*system:masters",
+            "requests unexpected privileges, with the subject .*system:masters",
         ),
         (
             "scheduler",
             lambda: hostile_request("scheduler", None, x509.BasicConstraints(ca=True, path_length=None)),
-            "requests other privileges",
+            "requests unexpected privileges",
         ),
         (
             "front-proxy-client",
             lambda: hostile_request(
                 "front-proxy-client", None, x509.SubjectAlternativeName([x509.RFC822Name("a@b.example")])
             ),
-            "requests other privileges",
+            "requests unexpected privileges",
         ),
         ("scheduler", lambda: "", "is not a certificate signing request"),
     ],

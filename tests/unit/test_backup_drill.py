@@ -21,7 +21,7 @@ def test_only_flags_that_decide_how_objects_are_read_are_copied() -> None:
 
 def test_restored_data_stays_in_memory() -> None:
     assert choose_scratch(None, 1000).is_dir()
-    with pytest.raises(Refused, match="MiB are needed"):
+    with pytest.raises(Refused, match="MiB is needed"):
         choose_scratch(None, 1 << 50)
     with pytest.raises(Refused, match="/proc is not in memory"):
         choose_scratch(Path("/proc"), 1)

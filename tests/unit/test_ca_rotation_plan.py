@@ -299,7 +299,7 @@ def test_nodes_with_different_cas_or_without_a_ca_key_are_refused_by_name() -> N
         replace(each, key="absent") if each.path == FILES["cluster"][0] else each for each in facts.certificates
     )
     snapshot = replace(snapshot, nodes={**snapshot.nodes, "cp1": replace(facts, certificates=external)})
-    with pytest.raises(Refused, match=r"cp1: the key of .*/ca\.crt is not on the node"):
+    with pytest.raises(Refused, match=r"cp1: the private key of .*/ca\.crt is not on the node"):
         plan_ca_rotation(snapshot, ("cluster",))
     assert plan_ca_rotation(snapshot, ("etcd",)).names == ("etcd",)
 

@@ -142,7 +142,7 @@ def test_a_run_interrupted_before_its_first_node_creates_the_key_again() -> None
     [
         (configuration(Key("key1", "b3RoZXI=")), "key1 differs"),
         (parse_encryption(TEXT.replace("- secrets", "- configmaps")), "differs"),
-        (configuration(A, Key("x", "eA=="), Key("key01", "eQ==")), "cannot tell which"),
+        (configuration(A, Key("x", "eA=="), Key("key01", "eQ==")), "cannot determine which"),
     ],
 )
 def test_nodes_with_conflicting_configurations_are_refused(other: Configuration, why: str) -> None:

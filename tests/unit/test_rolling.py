@@ -321,7 +321,7 @@ def test_an_unreachable_node_blocks_all_others() -> None:
 def test_with_allow_degraded_the_rest_is_done_and_the_unreachable_node_is_named() -> None:
     fake = FakeCluster(5)
     fake.unreachable.add("cp3")
-    with pytest.raises(Unreachable, match="cp3: cannot tell if the host has the change") as caught:
+    with pytest.raises(Unreachable, match="cp3: cannot determine whether the host was changed") as caught:
         fake.run(allow_degraded=True)
     assert caught.value.code == Exit.UNKNOWN
     assert fake.played == ["cp1", "cp4", "cp5", "cp2"]

@@ -105,7 +105,7 @@ def with_policies(cluster: Cluster, changes: Sequence[Change]) -> list[Change]:
     if not beginning:
         return list(changes)
     listed = kubectl(cluster, "get", "networkpolicies", "--all-namespaces", f"--output=jsonpath={POLICY_NAMES}")
-    why = f"these NetworkPolicies take effect: {', '.join(listed.split())}" if listed else "there is no NetworkPolicy"
+    why = f"these NetworkPolicies take effect: {', '.join(listed.split())}" if listed else "no NetworkPolicies exist"
     return [replace(change, why=why) if change in beginning else change for change in changes]
 
 

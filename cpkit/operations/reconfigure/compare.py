@@ -63,7 +63,7 @@ def preview_changes(cluster: Cluster, options: ReconfigureOptions, listener: Lis
 
 def compare_nodes(cluster: Cluster, options: ReconfigureOptions, listener: Listener, log: Path) -> Comparison:
     """Compare all hosts with the inventory, and plan the changes."""
-    require_known(options.only, [node.name for node in cluster.nodes], "a node of the inventory")
+    require_known(options.only, [node.name for node in cluster.nodes], "a node in the inventory")
     spec, snapshot = cluster.spec, _collect_all(cluster)
     if bootstrap_stage(snapshot).stage == "new":
         raise Refused("these hosts have no cluster to compare with the inventory", hint="Create it: cpkit bootstrap")

@@ -229,7 +229,7 @@ def _check_node(cluster: Cluster, backup: VerifiedBackup, name: str, facts: Rest
             text = f"{what} {version} is installed, but the inventory specifies {wanted}"
             hint = (
                 "Finish the interrupted upgrade, or correct the inventory.\n"
-                "  If the backup is older than the upgrade: run cpkit reset, then this command again."
+                "  If the backup is older than the upgrade: run cpkit reset, then retry the restore."
             )
             yield _fail("binaries", text, node=name, hint=hint)
     digests = backup.digests
@@ -246,7 +246,7 @@ def _check_node(cluster: Cluster, backup: VerifiedBackup, name: str, facts: Rest
         else:
             text = f"{path} differs from the {'key' if is_secret(path) else 'certificate'} in the backup"
             hint = (
-                "If the backup is older than a CA rotation: run cpkit reset, then this command again.\n"
+                "If the backup is older than a CA rotation: run cpkit reset, then retry the restore.\n"
                 "  Otherwise, it is from another cluster."
             )
         yield _fail("keys", text, node=name, hint=hint)
@@ -259,13 +259,15 @@ def _check_storage(name: str, facts: RestoreFacts, *, static: bool) -> Iterator[
         text = f"{path} also defines the {component} Pod, so the kubelet would start it during the restore"
         yield _fail("manifests", text, node=name, hint=MOVE_DUPLICATE)
     if storage.problem:
-        hint = "In etcd.yaml, set --data-dir to etcd's data on a single hostPath volume, and run this again."
+        hint = (
+            "In etcd.yaml, set --data-dir to etcd's data on a single hostPath volume. Then run the same command again."
+        )
         yield _fail("data_dir", f"cannot find etcd's data directory: {storage.problem}", node=name, hint=hint)
     elif storage.wal_dir:
         text = f"etcd's write-ahead log is in {storage.wal_dir}, and a restore replaces only {storage.data_dir}"
         hint = (
             f"Stop etcd on this node, move the log to {storage.data_dir}/member/wal, and remove its flag or volume\n"
-            "  from etcd.yaml. Then run this again."
+            "  from etcd.yaml. Then run the same command again."
         )
         yield _fail("data_dir", text, node=name, hint=hint)
     elif facts.other_database:

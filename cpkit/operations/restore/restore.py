@@ -139,7 +139,7 @@ class RestoreCheck:
                     hint=f"Test the backup: cpkit backup verify {manifest.name} --drill",
                 )
             deleted = _delete_stale_leases(client)
-        self.listener.say(f"{sum(counts.values())} keys, as in the backup; deleted {deleted} stale leases")
+        self.listener.say(f"{sum(counts.values())} keys, matching the backup; deleted {deleted} stale leases")
         return revision
 
     def check_cluster(self) -> tuple[Finding, ...]:

@@ -121,7 +121,9 @@ def refuse_by_api(facts: ApiFacts, target: Version) -> Iterator[Refusal]:
             yield Refusal("kubelets", f"{text} newer than the target version {target}", hint)
     for name in facts.webhooks:
         text = f"the webhook {name} must approve all requests, but its Service has no ready endpoint"
-        yield Refusal("webhooks", text, "Start its Pods or delete the webhook. It blocks Kubernetes itself.")
+        yield Refusal(
+            "webhooks", text, "Start its Pods or delete the webhook. It also blocks Kubernetes' own requests."
+        )
 
 
 def advise(facts: ApiFacts, target: Version) -> Iterator[str]:

@@ -18,7 +18,7 @@ def enable_etcd_downgrade(members: MemberAccess, to: Version) -> None:
     snapshot = members.look()
     enabled = allowed_downgrade(snapshot)
     if enabled and enabled != to.series:
-        hint = f"Finish that one first: cpkit upgrade rollback --etcd-version {enabled}.x"
+        hint = f"Finish that downgrade first: cpkit upgrade rollback --etcd-version {enabled}.x"
         raise Refused(f"an etcd downgrade to {enabled} is already enabled", hint=hint)
     if not enabled:
         with members.open(leader(snapshot)) as client:

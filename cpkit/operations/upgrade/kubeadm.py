@@ -77,7 +77,7 @@ def refuse_edits(differences: Mapping[str, Difference]) -> Iterator[Refusal]:
     """Manual edits that kubeadm's upgrade would overwrite."""
     for name, difference in differences.items():
         if difference.error:
-            text = f"cannot tell what kubeadm's upgrade would overwrite: {difference.error}"
+            text = f"cannot determine what kubeadm's upgrade would overwrite: {difference.error}"
             yield Refusal("undone", text, "Fix that, or pass --discard-changes to upgrade anyway.", name, unknown=True)
     for undone in undone_in(differences):
         lines = "; ".join(undone.lines)

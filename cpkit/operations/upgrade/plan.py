@@ -230,11 +230,11 @@ def plan_with_retries(
 def format_upgrade_plan(plan: UpgradePlan) -> list[str]:
     """Describe a plan: its steps in order, then warnings and refusals."""
     steps = [(f"{join(one.components)} on {', '.join(one.nodes)}", one.why) for one in plan.rounds]
-    steps += [(f"the same again, to {target}", "one minor version at a time") for target in plan.then]
+    steps += [(f"repeat these steps for {target}", "one minor version at a time") for target in plan.then]
     if plan.kubelets:
         kubelets, back = f"{plan.programs} on {', '.join(plan.kubelets)}", plan.target.back
         together = plan.rounds and plan.rounds[-1].components == CONTROLLERS.components and not back
-        how = "; a control-plane node gets them together with its controllers" if together else ""
+        how = "; on control-plane nodes, together with the controllers" if together else ""
         steps.insert(0 if back else len(steps), (kubelets, f"each node is drained first{how}"))
     lines = [_format_headline(plan), ""]
     lines += [f"The etcd downgrade to {plan.cancels} is canceled first."] if plan.cancels else []
@@ -259,4 +259,4 @@ def _format_headline(plan: UpgradePlan) -> str:
             f"resumes an interrupted {what}" if plan.begun else f"ready to {'roll back' if plan.target.back else what}"
         )
     blocked = ", with drains blocked by PodDisruptionBudgets" if plan.budgets and not plan.refusals else ""
-    return f"{plan.cluster} to {(plan.target, *plan.then)[-1]}: {state}{blocked}"
+    return f"{plan.cluster}: {state}{blocked} (target: {(plan.target, *plan.then)[-1]})"

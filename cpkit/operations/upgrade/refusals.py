@@ -23,14 +23,14 @@ def refuse_version(snapshot: Snapshot, node: str, component: str, target: Target
         facts = snapshot.nodes[node]
         hint = f"On {node}: systemctl status {component}"
         if facts.host is None:
-            hint = f"{facts.hint}\n  If the host is permanently lost: cpkit node remove {node}. Then run this again."
+            hint = f"{facts.hint}\n  If the host is permanently lost: cpkit node remove {node}. Then try again."
         text = f"the version of {component} is unknown: {facts.error or 'no version is installed'}"
         yield Refusal("known", text, hint, node, unknown=True, transient=True)
     elif wanted.minor < now.minor:
         yield from _refuse_downgrade(state, node, component, now, target)
     elif wanted.minor > now.minor + 1:
         hint = f"Upgrade one minor version at a time, starting with {now.major}.{now.minor + 1}."
-        yield Refusal("skip", f"{component} {now} to {wanted} skips a minor version", hint, node)
+        yield Refusal("skip", f"upgrading {component} from {now} to {wanted} skips a minor version", hint, node)
     elif wanted.minor > now.minor and state.emulates:
         text = f"{component} {now} still emulates {state.emulates}"
         yield Refusal("emulation", text, "Finalize the previous upgrade first: cpkit upgrade finalize", node)
@@ -68,7 +68,7 @@ def _refuse_downgrade(state: Component, node: str, component: str, now: Version,
         hint = f"It emulates {wanted.series}, so it can be rolled back: cpkit upgrade rollback"
     else:
         return
-    yield Refusal("downgrade", f"{component} {now} to {wanted} is a downgrade", hint, node)
+    yield Refusal("downgrade", f"changing {component} from {now} to {wanted} is a downgrade", hint, node)
 
 
 def refuse_closed_gate(snapshot: Snapshot, node: str) -> Iterator[Refusal]:
@@ -97,7 +97,7 @@ def refuse_binaries(cluster: Cluster, snapshot: Snapshot, target: Target) -> Ite
         room = facts.host.room if facts.host else None
         installed = component_on_node(snapshot, node, KUBERNETES[0]).installed
         if room and str(target.kubernetes) not in installed and room.free < needed + SPARE_DISK:
-            text = f"{room.free >> 20} MiB are free in {room.path}, but the binaries need {needed >> 20} MiB"
+            text = f"{room.free >> 20} MiB is free in {room.path}, but the binaries need {needed >> 20} MiB"
             yield Refusal("room", text, "Free some space. You can delete versions that no symlink points to.", node)
 
 
@@ -114,7 +114,7 @@ def refuse_silent_workers(snapshot: Snapshot) -> Iterator[Refusal]:
     """Refuse unreachable workers, which would stop the upgrade halfway."""
     for name, facts in snapshot.workers.items():
         if facts.host is None:
-            hint = f"{facts.hint}\n  If the host is permanently lost: cpkit node remove {name}. Then run this again."
+            hint = f"{facts.hint}\n  If the host is permanently lost: cpkit node remove {name}. Then try again."
             yield Refusal(
                 "known", f"the worker is unreachable: {facts.error}", hint, name, unknown=True, transient=True
             )

@@ -90,7 +90,9 @@ def stale(unit: str, text: str = "") -> str:
     if started and words and not EXPANDED.search(" ".join(words)):
         differ = set(words[1:]) ^ {word.replace(UNCHECKED, CHECK) for word in started[1:]}
         if differ:
-            return f"{unit} was started with other flags: {', '.join(sorted({word.split('=')[0] for word in differ}))}"
+            return (
+                f"{unit} was started with different flags: {', '.join(sorted({word.split('=')[0] for word in differ}))}"
+            )
     for name, value in SETTING.findall(text):
         actual = (SETTINGS / name.replace(".", "/")).read_text().strip()
         if actual != value:

@@ -97,7 +97,7 @@ class Binaries:
         if needed > free:
             raise ValueError(
                 f"not enough disk space in {self.root}: the binaries need {needed / 1e6:.0f} MB, and "
-                f"{free / 1e6:.0f} MB are free. Free up space, for example by deleting versions that are no longer used"
+                f"{free / 1e6:.0f} MB is free. Free up space, for example by deleting versions that are no longer used"
             )
         missing = {}
         for path, entry in pending.items():

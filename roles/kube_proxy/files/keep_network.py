@@ -18,7 +18,7 @@ TABLES = {"kube-proxy": "kube-proxy", "flannel-ipv4": "flannel", "cpkit-policy":
 DEVICE = "flannel.1"
 # The netlink family and the multicast group mask for change notifications.
 ROUTES, RULES = (socket.NETLINK_ROUTE, 1 << 6), (12, 1 << 6)
-PAUSE = 2.0  # seconds; both programs make changes in bursts
+PAUSE = 2.0  # seconds; both components make changes in bursts
 COMMAND_TIMEOUT = 30.0  # seconds
 
 

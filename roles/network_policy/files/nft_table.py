@@ -63,7 +63,7 @@ class Table:
         """Restore the table if another program has changed it."""
         self._read_notifications()
         if self.rules is not None and time.monotonic() >= self.repair_at:
-            print(f"table {self.name} may have been changed by another program: reloading it", flush=True)
+            print(f"table {self.name} may have been changed by another process: reloading it", flush=True)
             try:
                 self.load(self.rules)
             except LoadError:

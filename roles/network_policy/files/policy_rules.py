@@ -329,7 +329,7 @@ def compile_within_budget(
             finally:
                 spent[namespace] += budget.spent - before
             del pending[name]
-    return accepted, rejected | dict.fromkeys(pending, "it exceeds the node's budget for rules")
+    return accepted, rejected | dict.fromkeys(pending, "it exceeds the node's rule limit")
 
 
 class Writer:
