@@ -74,7 +74,7 @@ def require_success(command: str, done: subprocess.CompletedProcess[str]) -> Non
 def clients(cluster: Cluster) -> Iterator[tuple[Load, ServiceRequests]]:
     """Send requests to the API and to the Service web while the body runs."""
     cpkit("lab", "web", cluster.lab.name)
-    with load(cluster.kubeconfig, each=1, pace=0.2) as api, cluster.requests_to_service() as service:
+    with load(cluster.kubeconfig, per_kind=1, pace=0.2) as api, cluster.requests_to_service() as service:
         yield api, service
 
 

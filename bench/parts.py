@@ -102,7 +102,7 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
     kubeconfig = folder / "peer.conf"
 
     def under_load(change: Callable[..., object], *arguments: object) -> Load:
-        with load(kubeconfig, each=1, pace=0.2) as api:
+        with load(kubeconfig, per_kind=1, pace=0.2) as api:
             change(*arguments)
         return api
 

@@ -202,13 +202,13 @@ def test_without_cpkit_the_callback_prints_nothing_and_the_equivalent_command_wo
 
 def processes_using(root: Path) -> list[str]:
     """Return the processes with this directory in their command line: Ansible, its workers and their commands."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
             words = path.read_bytes().decode(errors="replace").split("\0")
             if any(str(root) in word for word in words):
-                found.append(f"{path.parent.name}: {' '.join(words)}")
-    return found
+                pids.append(f"{path.parent.name}: {' '.join(words)}")
+    return pids
 
 
 def test_interrupting_cpkit_ends_the_play(run: Runner) -> None:
@@ -216,7 +216,7 @@ def test_interrupting_cpkit_ends_the_play(run: Runner) -> None:
         if event["event"] == "task":
             # A worker that is being forked finishes its task alone, and keeps the run's lock until then.
             deadline = time.monotonic() + 60
-            while sum("sleep 60 || true" in each for each in processes_using(run.root)) < 3:
+            while sum("sleep 60 || true" in pid for pid in processes_using(run.root)) < 3:
                 assert time.monotonic() < deadline
                 time.sleep(0.05)
             raise KeyboardInterrupt

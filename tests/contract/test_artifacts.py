@@ -271,9 +271,9 @@ def test_binaries_are_built_where_the_release_site_is_unreachable_but_not_after_
 @pytest.mark.parametrize("name", ["bundle", "bundle.tar.gz"])
 def test_an_exported_bundle_serves_another_machine(site: Site, cache: Cache, tmp_path: Path, name: str) -> None:
     bundle, other = tmp_path / name, Cache(tmp_path / "other")
-    export([fetch(each, source=site.url, cache=cache) for each in (TARGET, KUBE)], bundle, Silent())
+    export([fetch(target, source=site.url, cache=cache) for target in (TARGET, KUBE)], bundle, Silent())
     assert contents(fetch(TARGET, source=str(bundle), cache=other)) == CONTENT
-    assert len({each.path.stat().st_ino for each in fetch(KUBE, source=str(bundle), cache=other).binaries}) == 1
+    assert len({binary.path.stat().st_ino for binary in fetch(KUBE, source=str(bundle), cache=other).binaries}) == 1
     with pytest.raises(CpkitError) as caught:
         fetch(Target(KUBERNETES, Version(1, 37, 2), "amd64"), source=str(bundle), cache=other)
     assert caught.value.hint.startswith("It contains: etcd v3.6.16, release v1.36.3. ")
@@ -289,8 +289,8 @@ def test_a_truncated_bundle_is_refused(cache: Cache, entry: Entry, tmp_path: Pat
 
 def test_two_fetches_at_once_download_once(site: Site, cache: Cache) -> None:
     with ThreadPoolExecutor() as pool:
-        found = [pool.submit(fetch, TARGET, source=site.url, cache=cache) for _ in range(4)]
-    assert len({each.result().fetched for each in found}) == 1
+        futures = [pool.submit(fetch, TARGET, source=site.url, cache=cache) for _ in range(4)]
+    assert len({future.result().fetched for future in futures}) == 1
     assert site.requests[ETCD_PATH] == 1
 
 
@@ -308,7 +308,7 @@ def test_the_command_fetches_lists_verifies_and_drops(site: Site, cache: Cache) 
     wanted = ("fetch", "--version", "1.36.3", "--arch", "amd64", "--source", site.url)
     assert "Kubernetes 1.36.3 (linux/amd64): 7 binaries" in run(*wanted)
     assert str(cache.directory(KUBE) / "kubectl") in run("list")
-    assert [each["product"] for each in json.loads(run("list", "-o", "json"))] == [
+    assert [entry["product"] for entry in json.loads(run("list", "-o", "json"))] == [
         "cni",
         "containerd",
         "coredns",
@@ -329,7 +329,7 @@ def test_the_command_fetches_lists_verifies_and_drops(site: Site, cache: Cache) 
 
 def test_a_mirror_of_an_earlier_release_is_fetched_with_what_it_has(site: Site, cache: Cache, tmp_path: Path) -> None:
     then, scratch = cluster_targets(KUBE.version, TARGET.version, "amd64"), Cache(tmp_path / "scratch")
-    export([fetch(each, source=site.url, cache=scratch) for each in then], tmp_path / "bundle", Silent())
+    export([fetch(word, source=site.url, cache=scratch) for word in then], tmp_path / "bundle", Silent())
     said = invoke(artifacts_app, "fetch", "--arch", "amd64", "--source", str(tmp_path / "bundle"))
     assert (said.exit_code, {*cache.targets()}) == (0, {*then})
     assert "the source lacks containerd" in said.output

@@ -150,7 +150,7 @@ def test_a_passphrase_from_a_faster_machine_is_accepted_up_to_the_limit_of_age(
         armored = f"-----BEGIN AGE ENCRYPTED FILE-----\n{b64encode(data).decode()}\n-----END AGE ENCRYPTED FILE-----\n"
         return decryption_keys(replace(manifest, identity=armored), Passphrase("correct horse"))
 
-    assert [str(each) for each in keys(20, 20)] == [str(IDENTITY)]
+    assert [str(key) for key in keys(20, 20)] == [str(IDENTITY)]
     with pytest.raises(DamagedBackup, match=r"2\^23 scrypt rounds"):
         keys(10, 23)
 
@@ -249,12 +249,15 @@ def test_a_manifest_with_checks_of_earlier_versions_opens(client: MemberClient, 
     with open_store(str(tmp_path)) as store:
         manifest = take_backup(client, store, None)
         write_manifest(store, replace(manifest, verified=late, proven=early))
-        found = find_backup(store, manifest.name)
-        assert (found.verified, found.proven) == (replace(late, by="somebody [2J"), replace(early, by="somebody [2J"))
-        record_check(store, found, Verification(CREATED + timedelta(days=3), "me"))
-        found = find_backup(store, manifest.name)
-        assert found.verified == Verification(CREATED + timedelta(days=3), "me")
-        assert found.proven == replace(early, by="somebody [2J")
+        located = find_backup(store, manifest.name)
+        assert (located.verified, located.proven) == (
+            replace(late, by="somebody [2J"),
+            replace(early, by="somebody [2J"),
+        )
+        record_check(store, located, Verification(CREATED + timedelta(days=3), "me"))
+        located = find_backup(store, manifest.name)
+        assert located.verified == Verification(CREATED + timedelta(days=3), "me")
+        assert located.proven == replace(early, by="somebody [2J")
         (tmp_path / f"{manifest.name}.checks").write_text("{")
         assert find_backup(store, manifest.name).proven == replace(early, by="somebody [2J")
 

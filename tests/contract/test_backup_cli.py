@@ -73,7 +73,7 @@ def test_list_shows_the_newest_first_and_names_incomplete_uploads(tmp_path: Path
     assert "incomplete: prod-20310101T000000Z-r1.db" in printed
     assert "notes" not in printed
     listed = json.loads(run("list", "--store", str(tmp_path / "store"), "-o", "json").stdout)
-    assert [each["revision"] for each in listed["backups"]] == [1000, 997]
+    assert [backup["revision"] for backup in listed["backups"]] == [1000, 997]
     shown = json.loads(run("show", "latest", "--store", str(tmp_path / "store"), "-o", "json").stdout)
     assert shown == listed["backups"][0]
     assert older.name in run("show", older.name, "--store", str(tmp_path / "store")).stdout
@@ -95,7 +95,7 @@ def test_prune_needs_a_rule_and_a_confirmation(tmp_path: Path) -> None:
 def test_two_clusters_of_one_name_do_not_prune_each_other(tmp_path: Path) -> None:
     backups = [add_backup(tmp_path, days=days, endpoint=f"10.0.0.{days}:6443") for days in (1, 2)]
     run("prune", "--store", str(tmp_path), "--keep-last", "1", "--yes")
-    assert {path.name.partition(".")[0] for path in tmp_path.iterdir()} == {each.name for each in backups}
+    assert {path.name.partition(".")[0] for path in tmp_path.iterdir()} == {backup.name for backup in backups}
 
 
 def test_the_latest_backup_is_deleted_only_by_its_name(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ def test_a_backup_in_clear_is_refused_where_a_key_is_given(client: MemberClient,
         run("open", "latest", *opening)
     assert run("verify", "latest", *opening).exit_code == Exit.USAGE
     result = run("verify", "--all", *opening, "-o", "json")
-    assert {each["name"]: each["sound"] for each in json.loads(result.stdout)} == {
+    assert {backup["name"]: backup["sound"] for backup in json.loads(result.stdout)} == {
         sealed.name: True,
         planted.name: False,
     }

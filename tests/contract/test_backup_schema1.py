@@ -64,9 +64,9 @@ def stored(client: MemberClient, tmp_path_factory: pytest.TempPathFactory) -> tu
 def test_it_is_listed_and_can_be_read(stored: tuple[Path, dict[str, str]], client: MemberClient, kind: str) -> None:
     folder, names = stored
     with open_store(str(folder)) as store:
-        found = read_catalog(store, kind)
-        assert [each.name for each in found.backups] == [names[kind]]
-        assert (found.broken, found.leftovers) == ((), ())
+        catalog = read_catalog(store, kind)
+        assert [backup.name for backup in catalog.backups] == [names[kind]]
+        assert (catalog.broken, catalog.leftovers) == ((), ())
         manifest = find_backup(store, "latest", kind)
         backup = verify_backup(store, manifest, KINDS[kind][1])
         snapshot = b"".join(read_snapshot(store, manifest, KINDS[kind][1]))
@@ -123,7 +123,7 @@ def test_a_damaged_one_is_refused(
     stored: tuple[Path, dict[str, str]], kind: str, damage: Callable[[bytes], bytes]
 ) -> None:
     folder, names = stored
-    path = next(each for each in folder.glob(f"{names[kind]}.*") if each.suffix != ".json")
+    path = next(path for path in folder.glob(f"{names[kind]}.*") if path.suffix != ".json")
     whole = path.read_bytes()
     path.write_bytes(damage(whole))
     try:

@@ -79,7 +79,7 @@ def test_a_running_cluster_gets_a_signing_key_and_keeps_it() -> None:
     assert again is not None
     assert again.signing == adopted.signing
     alone = [adopt_authorities({name: held}, started=True) for name, held in nodes.items()]  # as --only does
-    assert {each and each.signing for each in alone} == {adopted.signing}
+    assert {backup and backup.signing for backup in alone} == {adopted.signing}
     other = {**nodes, "cp1": earlier | {BACKUP_KEY: OWN}, "cp3": earlier | {BACKUP_KEY: STRANGER}}
     settled = adopt_authorities(other, started=True)
     assert settled is not None

@@ -78,7 +78,7 @@ def test_backups_are_written_verified_and_pruned(client: MemberClient, backend: 
         backups = [take_backup(client, store, SEALING, age=timedelta(days=days)) for days in (5, 4, 0)]
         assert read_catalog(store, "prod") == Catalog(tuple(reversed(backups)))
         assert backend.files() == sorted(
-            f"{each.name}{end}" for each in backups for end in (".db.age", ".json", ".tar.age")
+            f"{backup.name}{end}" for backup in backups for end in (".db.age", ".json", ".tar.age")
         )
         backup = verify_backup(store, backups[2], OPENING)
         assert backup.snapshot.size > 12_000_000
@@ -196,8 +196,8 @@ def test_an_sftp_server_without_modes_and_posix_rename_takes_backups(
             manifest = take_backup(client, store, SEALING)
             for by in ("one", "another"):  # the second replaces the first
                 record_check(store, manifest, Verification(CREATED, by))
-            (found,) = read_catalog(store).backups
-            assert verify_backup(store, found, OPENING).manifest == found
+            (stored,) = read_catalog(store).backups
+            assert verify_backup(store, stored, OPENING).manifest == stored
 
 
 def test_wrong_locations_are_refused(tmp_path: Path) -> None:

@@ -164,7 +164,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
         log = servers.folder / f"{server.name}.log"
         admin = servers.pair("", "admin.conf")
         wait_until(
-            lambda: 200 in {servers.ask(servers.api, each, admin, "/readyz") for each in GENERATIONS},
+            lambda: 200 in {servers.ask(servers.api, generation, admin, "/readyz") for generation in GENERATIONS},
             lambda: log.read_text()[-2000:],
         )
         yield servers

@@ -41,7 +41,10 @@ def test_json_has_every_credential() -> None:
     snapshot = captured("one_off")
     document = json.loads(certs_json(snapshot, judge(snapshot, CREDENTIAL_CHECKS)))
     assert document["verdict"] == "unknown"
-    assert {"cp1", "cp2", "cp3"} <= {each["node"] for each in document["credentials"]}
-    uses = {(each["node"], each["name"]): (each["served"], each["level"]) for each in document["credentials"]}
+    assert {"cp1", "cp2", "cp3"} <= {credential["node"] for credential in document["credentials"]}
+    uses = {
+        (credential["node"], credential["name"]): (credential["served"], credential["level"])
+        for credential in document["credentials"]
+    }
     assert uses["cp2", "apiserver"] == ("yes", "ok")
     assert uses["cp3", "everything"] == ("", "unknown")

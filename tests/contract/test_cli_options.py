@@ -37,13 +37,15 @@ def commands_in(command: Any, name: str = "cpkit") -> dict[str, Any]:
     if not hasattr(command, "list_commands"):
         return {name: command}
     context = Context(command)
-    below = (command.resolve_command(context, [each]) for each in command.list_commands(context))
-    return {full: last for each, one, _ in below for full, last in commands_in(one, f"{name} {each}").items()}
+    below = (command.resolve_command(context, [subcommand]) for subcommand in command.list_commands(context))
+    return {full: last for subname, one, _ in below for full, last in commands_in(one, f"{name} {subname}").items()}
 
 
 def test_every_result_can_be_had_as_json(tmp_path: Path) -> None:
     without = {
-        name for name, each in commands_in(get_command(app)).items() if "output" not in {p.name for p in each.params}
+        name
+        for name, command in commands_in(get_command(app)).items()
+        if "output" not in {p.name for p in command.params}
     }
     # These print a document, run another program, or never end.
     assert without == {

@@ -79,14 +79,14 @@ def create_node(api: control_plane.Cluster, name: str) -> None:
 def test_pods_without_a_controller_are_named_before_a_drain(api: control_plane.Cluster, cluster: Cluster) -> None:
     create_node(api, "wk1")
     web = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "1-2", "controller": True}
-    for each in (
+    for candidate in (
         pod("web-1", "wk1", owner=web),
         pod("owned", "wk1", owner={**web, "controller": False}),
         pod("bare", "wk1"),
         pod("ended", "wk1"),
         pod("elsewhere", "wk9"),
     ):
-        api.kubectl("create", "--filename=-", stdin=each)
+        api.kubectl("create", "--filename=-", stdin=candidate)
     api.kubectl("patch", "pod", "ended", "--subresource=status", '--patch={"status": {"phase": "Succeeded"}}')
     with pytest.raises(Refused, match="no controller would recreate bare and owned in namespace default") as refused:
         plan_drain(cluster, captured("healthy"), ["wk1"])

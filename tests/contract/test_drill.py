@@ -88,14 +88,14 @@ class Drills:
 
 def working_in(folder: Path) -> list[str]:
     """Return the processes that run in a directory."""
-    found = []
+    matches = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if (process / "cwd").readlink() == folder:
-                found.append(process.name)
+                matches.append(process.name)
         except OSError:
             continue
-    return found
+    return matches
 
 
 @pytest.fixture

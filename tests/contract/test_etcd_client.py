@@ -119,9 +119,9 @@ def test_keys_and_hashes_are_the_same_on_every_member(
     any_client.etcd3.put("colour", "blue")
     revision = any_client.probe()
     for client in clients.values():
-        (found,) = client.rows(b"colour", b"colour\0", revision=0, limit=1)
-        assert found.value == b"blue"
-        assert client.rows(b"colour", b"colour\0", revision=revision, limit=1) == (found,)
+        (stored,) = client.rows(b"colour", b"colour\0", revision=0, limit=1)
+        assert stored.value == b"blue"
+        assert client.rows(b"colour", b"colour\0", revision=revision, limit=1) == (stored,)
         assert client.rows(b"colour", b"colour\0", revision=revision - 1, limit=1) == ()
     hashes = [client.hash_kv(revision) for client in clients.values()]
     assert len({(row.revision, row.hash, row.compact_revision) for row in hashes}) == 1

@@ -128,8 +128,8 @@ def test_a_member_that_formed_its_own_cluster_is_reported_and_the_others_are_not
         for member in started.values():
             wait_for_quorum(member)
         snapshot = EtcdCluster(started).snapshot()
-    failed = [found for found in judge(snapshot, ["etcd.members", "etcd.quorum"]) if found.level == "fail"]
-    assert [found.node for found in failed] == ["cp3"], failed
+    failed = [finding for finding in judge(snapshot, ["etcd.members", "etcd.quorum"]) if finding.level == "fail"]
+    assert [finding.node for finding in failed] == ["cp3"], failed
     assert "cpkit node replace cp3" in failed[0].hint
     assert membership(snapshot).words().startswith("3 voters, 2 healthy")
 
@@ -160,8 +160,8 @@ def fill(cluster: EtcdCluster) -> None:
         with pytest.raises(Exception, match="database space exceeded"):
             write("big", 100 * 1024)
         for member in cluster.members.values():
-            with member.client(timeout=10) as each:
-                each.etcd3.defragment()
+            with member.client(timeout=10) as member_client:
+                member_client.etcd3.defragment()
         for alarm in client.alarms():
             client.disarm(alarm)
         write("big/1", 20 * 1024)
@@ -169,7 +169,7 @@ def fill(cluster: EtcdCluster) -> None:
 
 def test_a_downgrade_is_stored_by_every_member_and_can_be_cancelled(cluster: EtcdCluster) -> None:
     def states() -> set[tuple[str, str]]:
-        return {(each.storage_version, each.downgrade) for each in cluster.snapshot().etcd.statuses.values()}
+        return {(status.storage_version, status.downgrade) for status in cluster.snapshot().etcd.statuses.values()}
 
     def wait_for_state(state: tuple[str, str]) -> None:
         deadline = time.monotonic() + 30
@@ -246,7 +246,7 @@ def test_members_are_defragmented_one_by_one_with_the_leader_last(cluster: EtcdC
     planned = etcd_maintenance.plan_defragmentation(cluster.snapshot(), options)
     deadline = time.monotonic() + 20
     # A member reports freed pages only after another commit.
-    while any(each.in_use > each.size / 2 for each in planned.candidates):
+    while any(candidate.in_use > candidate.size / 2 for candidate in planned.candidates):
         cluster.put("since", b"")
         assert time.monotonic() < deadline, planned.words()
         planned = etcd_maintenance.plan_defragmentation(cluster.snapshot(), options)
@@ -271,8 +271,8 @@ def test_members_are_defragmented_one_by_one_with_the_leader_last(cluster: EtcdC
     finally:
         finished.set()
         thread.join()
-    assert [each.node for each in done] == list(planned.wanted)
-    assert all(each.after < each.before / 2 for each in done)
+    assert [defragmented.node for defragmented in done] == list(planned.wanted)
+    assert all(defragmented.after < defragmented.before / 2 for defragmented in done)
     assert max(blocked) <= 1
     assert [call for call in cluster.calls if call[1] != "defragment"] == [(old_leader, "move_leader")]
     assert cluster.calls[-2:] == [(old_leader, "move_leader"), (old_leader, "defragment")]
@@ -321,17 +321,19 @@ def test_a_database_at_its_quota_accepts_writes_after_recovery(cluster: EtcdClus
     with pytest.raises(Refused, match="not confirmed"):
         recover_space(cluster.access, view, view.step, confirm=decline)
     assert cluster.calls == []
-    found = recover_space(cluster.access, view, view.step, confirm=confirm)
-    assert {alarm.kind for alarm in found.raised} == {"NOSPACE"}
-    assert [each.node for each in found.done][-1] == next(name for name, call in cluster.calls if call == "move_leader")
-    assert found.written > found.compacted
+    recovery = recover_space(cluster.access, view, view.step, confirm=confirm)
+    assert {alarm.kind for alarm in recovery.raised} == {"NOSPACE"}
+    assert [defragmented.node for defragmented in recovery.done][-1] == next(
+        name for name, call in cluster.calls if call == "move_leader"
+    )
+    assert recovery.written > recovery.compacted
     with cluster.open("cp1") as client:
         assert client.alarms() == ()
         assert client.rows(b"cpkit/", b"cpkit0", revision=0, limit=1) == ()
     cluster.put("after", b"x" * 1000)
     again = recover_space(cluster.access, view, view.step, confirm=confirm)
     assert (again.raised, again.done) == ((), ())
-    assert again.written > found.written
+    assert again.written > recovery.written
 
 
 def test_the_alarm_stays_if_the_keys_themselves_fill_the_quota(cluster: EtcdCluster) -> None:

@@ -199,8 +199,8 @@ WRONG: dict[str, tuple[str, Callable[[Authorities, Files], str], str]] = {
 @cases("case", WRONG)
 def test_each_fault_of_a_certificate_is_named(authorities: Authorities, pending: Files, case: str) -> None:
     name, make, message = WRONG[case]
-    found = find_problems(signed_leaf(authorities, pending, name, make(authorities, pending)))
-    assert any(message in fault for fault in found), found
+    problems = find_problems(signed_leaf(authorities, pending, name, make(authorities, pending)))
+    assert any(message in fault for fault in problems), problems
 
 
 # The directory.
@@ -210,10 +210,11 @@ def snapshot_using(in_use: dict[Place, str]) -> Snapshot:
     snapshot, nodes = snapshot_with(), {}
     for node, facts in snapshot.control_plane.items():
         certificates = tuple(
-            replace(each, fingerprint=fingerprint(in_use[node, name]))
-            if (name := next((n for n in LEAF_NAMES if leaf_path(n) == each.path), "")) and (node, name) in in_use
-            else each
-            for each in facts.certificates
+            replace(certificate, fingerprint=fingerprint(in_use[node, name]))
+            if (name := next((n for n in LEAF_NAMES if leaf_path(n) == certificate.path), ""))
+            and (node, name) in in_use
+            else certificate
+            for certificate in facts.certificates
         )
         nodes[node] = replace(facts, certificates=certificates)
     return replace(snapshot, nodes={**snapshot.nodes, **nodes})
@@ -269,10 +270,12 @@ def test_all_faults_in_a_directory_are_reported_at_once_and_valid_certificates_a
     write("cp1/scheduler.crt", in_pem)
     pems = {name: (tmp_path / f"cp1/{name.replace('/', '-')}.crt").read_text() for name in requested}
     snapshot = snapshot_using({("cp2", "scheduler"): (tmp_path / "cp2/scheduler.crt").read_text()})
-    found = check_certificates(leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot)
-    assert found.certificates == {"cp1": pems}, "what is in use already is left alone"
-    assert pending_nodes(install_pass(found), snapshot) == ("cp1",)
-    assert pending_nodes(install_pass(found), snapshot_using({("cp1", name): pem for name, pem in pems.items()})) == ()
+    checked = check_certificates(leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot)
+    assert checked.certificates == {"cp1": pems}, "what is in use already is left alone"
+    assert pending_nodes(install_pass(checked), snapshot) == ("cp1",)
+    assert (
+        pending_nodes(install_pass(checked), snapshot_using({("cp1", name): pem for name, pem in pems.items()})) == ()
+    )
     some = check_certificates(
         leaves, waiting, read_csr_directory(tmp_path, tuple(waiting)), snapshot, frozenset({"scheduler"})
     )
@@ -290,7 +293,10 @@ def test_nothing_is_signed_without_the_key_of_the_ca() -> None:
     snapshot = snapshot_with()
     require_ca_keys(snapshot, tuple(snapshot.control_plane))
     facts = snapshot.nodes["cp2"]
-    without = tuple(replace(each, key="absent") if each.path == CLUSTER_CA[0] else each for each in facts.certificates)
+    without = tuple(
+        replace(certificate, key="absent") if certificate.path == CLUSTER_CA[0] else certificate
+        for certificate in facts.certificates
+    )
     snapshot = replace(snapshot, nodes={**snapshot.nodes, "cp2": replace(facts, certificates=without)})
     require_ca_keys(snapshot, ("cp1", "cp3"))
     with pytest.raises(Refused, match=r"cp2|ca.crt is not there"):
@@ -305,7 +311,7 @@ def hostile_request(
     builder = x509.CertificateSigningRequestBuilder().subject_name(
         x509.Name([*(subject or []), *subject_of(profile)])  # the last name of a kind is the right one
     )
-    kinds = {each.oid for each in extensions}
+    kinds = {extension.oid for extension in extensions}
     for extension, critical in leaf_extensions(profile):
         if extension.oid not in kinds:
             builder = builder.add_extension(extension, critical=critical)

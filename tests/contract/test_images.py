@@ -43,13 +43,13 @@ def read_archive(archive: Path) -> tuple[dict[str, Any], dict[str, Any], list[by
 
     (entry,) = json.loads(contents["index.json"])["manifests"]
     manifest = json.loads(blob(entry))
-    return entry, json.loads(blob(manifest["config"])), [blob(each) for each in manifest["layers"]]
+    return entry, json.loads(blob(manifest["config"])), [blob(layer) for layer in manifest["layers"]]
 
 
 def publish(site: Site, layer: bytes, *, arch: str = "amd64") -> None:
     """Publish an image with one layer and an index of platforms, as registries do."""
     config = json.dumps({"architecture": arch, "os": "linux"}).encode()
-    blobs = {digest(each): each for each in (config, layer)}
+    blobs = {digest(blob): blob for blob in (config, layer)}
     manifest = json.dumps(
         {
             "mediaType": MANIFESTS[0],
@@ -82,7 +82,7 @@ def test_a_built_image_has_its_name_and_starts_its_program(tmp_path: Path) -> No
     assert (config["architecture"], config["config"]["Entrypoint"]) == ("arm64", ["/coredns"])
     assert config["rootfs"]["diff_ids"] == [digest(layer)]
     with tarfile.open(fileobj=io.BytesIO(layer)) as tar:
-        assert [(each.name, each.mode) for each in tar] == [("coredns", 0o755)]
+        assert [(member.name, member.mode) for member in tar] == [("coredns", 0o755)]
 
 
 def test_the_image_of_the_right_platform_is_pulled(tmp_path: Path) -> None:

@@ -175,9 +175,9 @@ def test_problems_in_all_files_are_reported_together(write: Write) -> None:
     ],
 )
 def test_an_invalid_variable_is_named_with_its_line(write: Write, variables: str, line: int, text: str) -> None:
-    found = problems(write(variables=f"{VARIABLES}{variables}\n"))
-    assert {problem.split(": ")[0] for problem in found} == {f"group_vars/all.yml:{line}"}
-    assert text in found[0]
+    messages = problems(write(variables=f"{VARIABLES}{variables}\n"))
+    assert {problem.split(": ")[0] for problem in messages} == {f"group_vars/all.yml:{line}"}
+    assert text in messages[0]
 
 
 @cases(
@@ -199,9 +199,9 @@ def test_an_invalid_variable_is_named_with_its_line(write: Write, variables: str
     ],
 )
 def test_an_invalid_endpoint_is_refused(write: Write, endpoint: str, hosts: str, text: str) -> None:
-    (found,) = problems(write(hosts, f"cluster_name: prod\ncluster_endpoint: {endpoint}\n"))
-    assert found.startswith("group_vars/all.yml:2: ")
-    assert text in found
+    (problem,) = problems(write(hosts, f"cluster_name: prod\ncluster_endpoint: {endpoint}\n"))
+    assert problem.startswith("group_vars/all.yml:2: ")
+    assert text in problem
 
 
 @pytest.mark.parametrize("endpoint", ["192.0.2.11", "cp1", "api.example.org:443", "203.0.113.1:8443"])
@@ -240,24 +240,24 @@ def test_without_load_balancers_a_single_node_may_be_its_own_endpoint(write: Wri
 )
 def test_an_invalid_host_is_named_with_its_line(write: Write, old: str, new: str, where: int, text: str) -> None:
     assert old in HOSTS
-    found = problems(write(HOSTS.replace(old, new, 1)))
-    assert any(problem.startswith(f"hosts.yml:{where}: ") and text in problem for problem in found), found
+    messages = problems(write(HOSTS.replace(old, new, 1)))
+    assert any(problem.startswith(f"hosts.yml:{where}: ") and text in problem for problem in messages), messages
 
 
 def test_an_inventory_needs_a_control_plane_node(write: Write) -> None:
-    (found,) = problems(write("all: {children: {masters: {hosts: {cp1: }}, worker: {hosts: {wk1: }}}}\n"))
-    assert found == "hosts.yml: group 'control_plane' has no hosts (groups: masters, worker); it needs 1, 3, 5, or 7"
+    (problem,) = problems(write("all: {children: {masters: {hosts: {cp1: }}, worker: {hosts: {wk1: }}}}\n"))
+    assert problem == "hosts.yml: group 'control_plane' has no hosts (groups: masters, worker); it needs 1, 3, 5, or 7"
 
 
 def test_a_list_of_hosts_is_refused_with_the_way_to_write_it(write: Write) -> None:
-    (found,) = problems(write("all: {children: {control_plane: {hosts: [cp1]}}}\n"))
-    assert found.endswith("control_plane.hosts must be a mapping, for example cp1: {ansible_host: ADDRESS}")
+    (problem,) = problems(write("all: {children: {control_plane: {hosts: [cp1]}}}\n"))
+    assert problem.endswith("control_plane.hosts must be a mapping, for example cp1: {ansible_host: ADDRESS}")
 
 
 @pytest.mark.parametrize("hosts", ["", "- cp1\n", "cp1\n", "---\n---\n", "\0"])
 def test_a_hosts_file_without_hosts_is_refused(write: Write, hosts: str) -> None:
-    (found,) = problems(write(hosts))
-    assert found.startswith("hosts.yml")
+    (problem,) = problems(write(hosts))
+    assert problem.startswith("hosts.yml")
 
 
 def test_hosts_of_other_groups_are_not_part_of_the_cluster(write: Write) -> None:
@@ -303,13 +303,13 @@ def test_a_file_of_known_hosts_may_have_a_space(tmp_path: Path, written: str, fo
 
 
 def test_a_value_of_the_cluster_must_be_the_same_for_every_node(write: Write) -> None:
-    (found,) = problems(write(group_vars__control_plane="cluster_dns_domain: one.test\n"))
-    assert found == (
+    (problem,) = problems(write(group_vars__control_plane="cluster_dns_domain: one.test\n"))
+    assert problem == (
         "group_vars/control_plane.yml:1: cluster_dns_domain differs between cp1 and lb1; "
         "set it once for the whole cluster, in group_vars/all.yml"
     )
-    (found,) = problems(write(group_vars__control_plane="", host_vars__cp2="etcd_heartbeat_interval_ms: 90\n"))
-    assert found.startswith("host_vars/cp2.yml:1: etcd_heartbeat_interval_ms differs between cp2 and cp1")
+    (problem,) = problems(write(group_vars__control_plane="", host_vars__cp2="etcd_heartbeat_interval_ms: 90\n"))
+    assert problem.startswith("host_vars/cp2.yml:1: etcd_heartbeat_interval_ms differs between cp2 and cp1")
 
 
 def test_a_variable_of_one_role_may_be_set_for_its_nodes_alone(write: Write) -> None:
@@ -430,8 +430,8 @@ def test_a_hosts_file_with_another_name_is_named(home: Path) -> None:
 
 
 def test_the_configuration_of_an_inventory_plugin_is_refused(write: Write) -> None:
-    (found,) = problems(write("plugin: amazon.aws.aws_ec2\nregions: [eu-1]\n"))
-    assert "cpkit does not run dynamic inventories; save its output: ansible-inventory -i" in found
+    (problem,) = problems(write("plugin: amazon.aws.aws_ec2\nregions: [eu-1]\n"))
+    assert "cpkit does not run dynamic inventories; save its output: ansible-inventory -i" in problem
 
 
 def test_the_become_password_is_not_printed(write: Write) -> None:

@@ -170,10 +170,10 @@ AS_VALIDATED = {
 
 def test_roles_get_the_values_that_cpkit_validated(tmp_path: Path) -> None:
     hosts = write(tmp_path, AS_TYPED) / "hosts.yml"
-    found = role_variables(str(hosts))
-    assert {name: found["cp1"][name] for name in AS_VALIDATED} == AS_VALIDATED
-    assert found.keys() == {"cp1", "lb1"}
-    assert "hunter2" not in str(found)
+    resolved = role_variables(str(hosts))
+    assert {name: resolved["cp1"][name] for name in AS_VALIDATED} == AS_VALIDATED
+    assert resolved.keys() == {"cp1", "lb1"}
+    assert "hunter2" not in str(resolved)
 
 
 def test_plain_ansible_playbook_gets_them_too_and_extra_variables_go_first(tmp_path: Path) -> None:

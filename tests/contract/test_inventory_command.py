@@ -54,15 +54,15 @@ def read(inventory: Path) -> dict[str, Any]:
 
 
 def test_every_variable_has_its_value_and_origin(inventory: Path) -> None:
-    found = read(inventory)
-    variables, file = found["variables"], str(inventory / "group_vars" / "all.yml")
+    document = read(inventory)
+    variables, file = document["variables"], str(inventory / "group_vars" / "all.yml")
     assert variables["cluster_endpoint"] == {"value": "api.example.org", "default": False, "file": file, "line": 2}
     assert variables["cluster_feature_gates"]["value"] == {"SomeFeature": True}
     assert variables["pki_ca_days"] == {"value": 3650, "default": True, "file": None, "line": None}
-    first, second = found["machines"]
+    first, second = document["machines"]
     assert (first["name"], first["role"], first["address"]) == ("cp1", "control_plane", "198.51.100.11")
     assert second["variables"]["ansible_port"]["line"] == 8
-    assert found["left_out"] == ["lb1"]
+    assert document["left_out"] == ["lb1"]
 
 
 def test_the_way_to_a_machine_has_what_ssh_config_adds(inventory: Path, empty_home: Path) -> None:

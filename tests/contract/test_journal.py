@@ -120,9 +120,9 @@ def record_run(operation: str, *events: str) -> None:
 def test_the_target_of_an_unfinished_run_is_found_by_the_next() -> None:
     record_run("rotate", "target")
     with open_run("prod", "rotate") as now:
-        found = unfinished_target("prod", "rotate")
-        assert found is not None
-        assert found["what"] == "rotate target"
+        target = unfinished_target("prod", "rotate")
+        assert target is not None
+        assert target["what"] == "rotate target"
         now.write("target", what="again")
         now.write("finished")
     assert unfinished_target("prod", "rotate") is None
@@ -133,9 +133,9 @@ def test_runs_without_a_target_and_other_operations_are_ignored() -> None:
     record_run("rotate", "target")
     record_run("rotate")
     record_run("other-rotate", "target", "finished")
-    found = unfinished_target("prod", "rotate")
-    assert found is not None
-    assert found["what"] == "rotate target"
+    target = unfinished_target("prod", "rotate")
+    assert target is not None
+    assert target["what"] == "rotate target"
 
 
 def test_the_target_of_a_run_from_days_ago_is_no_longer_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,6 +151,6 @@ def test_a_truncated_last_line_hides_no_target() -> None:
         run.write("target", what="late")
         with (run.directory / "run.jsonl").open("a") as stream:
             stream.write('{"event": "finis')
-    found = unfinished_target("prod", "rotate")
-    assert found is not None
-    assert found["what"] == "late"
+    target = unfinished_target("prod", "rotate")
+    assert target is not None
+    assert target["what"] == "late"

@@ -83,8 +83,8 @@ def test_settings_are_listed_without_what_is_large_or_of_earlier_upgrades(tmp_pa
     (tmp_path / "etc/kubernetes/snapshot.db").write_bytes(bytes(2 << 20))
     (tmp_path / "etc/kubernetes/pki").symlink_to("ssl")  # as kubespray does
     command = [f"{tmp_path}{word}" if word.startswith("/") else word for word in (*FIND, *SETTINGS)]
-    found = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split("\0")
-    listed = {path.removeprefix(f"{tmp_path}/") for path in found if path}
+    completed = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split("\0")
+    listed = {path.removeprefix(f"{tmp_path}/") for path in completed if path}
     assert listed == {*wanted, "etc/kubernetes/pki/ca.key"}
 
 

@@ -45,11 +45,11 @@ WORKS = {
 def commands() -> Iterator[str]:
     """Every command that takes an inventory."""
     for name, (module, _) in COMMANDS.items():
-        found = getattr(import_module(f"cpkit.cli.{module}"), f"{name.replace('-', '_')}_app")
-        command = typer.main.get_command(found)
-        subcommands = {f"{name} {sub}": each for sub, each in getattr(command, "commands", {}).items()}
-        for words, each in (subcommands or {name: command}).items():
-            if any(option.name == "inventory" for option in each.params):
+        callback = getattr(import_module(f"cpkit.cli.{module}"), f"{name.replace('-', '_')}_app")
+        command = typer.main.get_command(callback)
+        subcommands = {f"{name} {sub}": subcommand for sub, subcommand in getattr(command, "commands", {}).items()}
+        for words, subcommand in (subcommands or {name: command}).items():
+            if any(option.name == "inventory" for option in subcommand.params):
                 yield words
 
 

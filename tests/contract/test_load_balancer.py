@@ -168,7 +168,7 @@ def test_connections_to_a_server_without_etcd_end_also_after_reloads(balancer: B
     balancer.servers["cp1"].readyz = WITHOUT_ETCD
     balancer.servers["cp2"].readyz = SHUTTING_DOWN
     for connections in generations:
-        wait_until(lambda each=connections["cp1"]: not ask(each), 10)  # type: ignore[misc]
+        wait_until(lambda connection=connections["cp1"]: not ask(connection), 10)  # type: ignore[misc]
     wait_until(lambda: balancer.status("cp2") == "NOLB")
     for connections in generations:
         assert [ask(connections[name]) for name in ("cp2", "cp3")] == ["cp2", "cp3"]

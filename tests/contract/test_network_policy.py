@@ -87,8 +87,8 @@ def reached(
         made = select([], [*clients.values()], [], 0)[1]
         return {
             way
-            for way, each in clients.items()
-            if each in made and not each.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            for way, client in clients.items()
+            if client in made and not client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         }
 
 

@@ -32,7 +32,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[control_plane.
     groups = {}
     for number, (group, names) in enumerate(HOSTS.items(), start=1):
         addresses = {name: f"127.0.{number}.{name[2]}" for name in names}
-        groups[group] = {"hosts": {name: {"ansible_host": each, "ansible_port": 1} for name, each in addresses.items()}}
+        groups[group] = {
+            "hosts": {name: {"ansible_host": address, "ansible_port": 1} for name, address in addresses.items()}
+        }
     (folder / "hosts.yml").write_text(json.dumps({"all": {"children": groups}}))
     (folder / "group_vars").mkdir()
     (folder / "group_vars" / "all.yml").write_text("cluster_name: prod\ncluster_endpoint: 127.0.9.9:1\n")
@@ -93,8 +95,8 @@ def test_unknown_fields_are_dropped_and_defaults_filled_in(cluster: control_plan
 
 def get(cluster: control_plane.Cluster, kind: str, name: str) -> dict[str, Any]:
     words = ("get", kind, name, "--namespace=cpkit", "--ignore-not-found", "--output=json")
-    found: dict[str, Any] = json.loads(cluster.kubectl(*words) or "{}")
-    return found
+    document: dict[str, Any] = json.loads(cluster.kubectl(*words) or "{}")
+    return document
 
 
 def event_reasons(cluster: control_plane.Cluster) -> set[str]:
@@ -104,10 +106,10 @@ def event_reasons(cluster: control_plane.Cluster) -> set[str]:
 def wait_for(condition: Callable[[], Any]) -> Any:
     """Return the first true answer."""
     deadline = time.monotonic() + TIMEOUT
-    while not (found := condition()):
+    while not (result := condition()):
         assert time.monotonic() < deadline, "it did not happen in time"
         time.sleep(0.2)
-    return found
+    return result
 
 
 class Replica:
@@ -151,9 +153,9 @@ def test_one_replica_acts_and_another_takes_over(cluster: control_plane.Cluster,
     cluster.kubectl("create", "--namespace=cpkit", "--filename=-", stdin=custom("Backup", {}, "now"))
     with replica(cluster, tmp_path) as one, replica(cluster, tmp_path) as other:
         seen = wait_for(lambda: get(cluster, "controlplane", "cluster").get("status", {}).get("conditions"))
-        assert {each["type"]: each["status"] for each in seen}["Healthy"] == "Unknown"
-        found = get(cluster, "controlplane", "cluster")
-        assert found["spec"]["kubernetesVersion"] == found["status"]["appliedVersion"]
+        assert {sample["type"]: sample["status"] for sample in seen}["Healthy"] == "Unknown"
+        resource = get(cluster, "controlplane", "cluster")
+        assert resource["spec"]["kubernetesVersion"] == resource["status"]["appliedVersion"]
         failed = wait_for(lambda: get(cluster, "backup", "now").get("status", {}).get("message"))
         assert "no backup location is configured" in failed
         newer = '--patch={"spec": {"kubernetesVersion": "1.37.2"}}'
@@ -161,7 +163,7 @@ def test_one_replica_acts_and_another_takes_over(cluster: control_plane.Cluster,
         wait_for(lambda: {"BackupRetrying", "NodeUnknown"} <= event_reasons(cluster))
         cluster.kubectl("delete", "controlplane", "cluster", "--namespace=cpkit")
         wait_for(lambda: get(cluster, "controlplane", "cluster").get("status", {}).get("conditions"))
-        first: Replica = wait_for(lambda: next((each for each in (one, other) if each.leads()), None))
+        first: Replica = wait_for(lambda: next((replica for replica in (one, other) if replica.leads()), None))
         second = other if first is one else one
         assert not second.leads()
         first.process.send_signal(signal.SIGTERM)
@@ -185,12 +187,12 @@ def test_a_schedule_creates_backups_and_one_that_was_never_taken_can_be_deleted(
             lambda: (
                 only.leads()
                 and [
-                    each
-                    for each in json.loads(cluster.kubectl("get", "backups", "--namespace=cpkit", "--output=json"))[
+                    backup
+                    for backup in json.loads(cluster.kubectl("get", "backups", "--namespace=cpkit", "--output=json"))[
                         "items"
                     ]
-                    if each["metadata"]["name"].startswith("often-")
-                    and each.get("status", {}).get("phase") == "Retrying"
+                    if backup["metadata"]["name"].startswith("often-")
+                    and backup.get("status", {}).get("phase") == "Retrying"
                 ]
             )
         )

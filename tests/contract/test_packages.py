@@ -55,8 +55,8 @@ def install(folder: Path, *, fails: bool = False) -> tuple[ansible.Outcome, list
 def test_old_lists_are_refreshed_when_a_package_cannot_be_installed(tmp_path: Path) -> None:
     outcome, asked = install(tmp_path)
     assert outcome.code == 0, (tmp_path / "log").read_text()
-    assert [each["update_cache"] for each in asked] == [None, True]
-    assert all(each["lock_timeout"] == 300 for each in asked)
+    assert [call["update_cache"] for call in asked] == [None, True]
+    assert all(call["lock_timeout"] == 300 for call in asked)
 
 
 def test_a_package_that_is_nowhere_is_named_with_the_reason(tmp_path: Path) -> None:

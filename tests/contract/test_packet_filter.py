@@ -56,15 +56,15 @@ def found_with(command: str, rules: str = "") -> list[dict[str, Any]]:
     agent = "import json; from cpkit.snapshot.agent import nftables; print(json.dumps(nftables.dropped_forwards()))"
     argv = ["unshare", "--net", "sh", "-c", f'{command} && "$0" -c "$1"', sys.executable, agent]
     done = subprocess.run(argv, input=rules, capture_output=True, text=True, check=True)
-    found: list[dict[str, Any]] = json.loads(done.stdout)
-    return found
+    chains: list[dict[str, Any]] = json.loads(done.stdout)
+    return chains
 
 
 def problems(rules: str) -> list[tuple[str, str]]:
     """Return what preflight says of a machine with these rules, and advises."""
     dropped = TypeAdapter(tuple[DroppedForwards, ...]).validate_python(found_with("nft --file -", rules))
     said = pods_forwarded(snapshot(with_facts("wk1", dropped_forwards=dropped)))
-    return [(each.text, each.hint) for each in said if each.level == "fail"]
+    return [(phrase.text, phrase.hint) for phrase in said if phrase.level == "fail"]
 
 
 @pytest.mark.parametrize(
@@ -76,8 +76,8 @@ def problems(rules: str) -> list[tuple[str, str]]:
     ],
 )
 def test_a_chain_that_drops_the_packets_of_pods_is_named(rules: str, text: str, advice: str) -> None:
-    ((found, hint),) = problems(rules.replace("ALLOWED", ""))
-    assert re.search(text, found)
+    ((finding, hint),) = problems(rules.replace("ALLOWED", ""))
+    assert re.search(text, finding)
     assert advice in hint
     assert problems(rules.replace("ALLOWED", "ip saddr 10.244.0.0/16 counter accept")) == []
     assert problems(rules.replace("ALLOWED", "ip saddr 10.244.0.0/16 counter drop")) != []
@@ -92,5 +92,5 @@ def test_filters_that_drop_nothing_of_pods_are_no_problem(hook: str, policy: str
 
 
 def test_rules_of_iptables_are_understood() -> None:
-    found = found_with("iptables -A FORWARD -j REJECT")
-    assert [(each["chain"], each["rule"]) for each in found] == [("ip filter FORWARD", "rule `reject`")]
+    drops = found_with("iptables -A FORWARD -j REJECT")
+    assert [(drop["chain"], drop["rule"]) for drop in drops] == [("ip filter FORWARD", "rule `reject`")]

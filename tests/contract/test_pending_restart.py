@@ -165,7 +165,7 @@ def test_a_process_whose_flags_differ_from_its_unit_file_is_found(
     )
     assert not answer.problem
     assert not answer.values["paths"]
-    units = [(each["action"], each["why"].rpartition(": ")[2]) for each in answer.values["units"]]
+    units = [(unit["action"], unit["why"].rpartition(": ")[2]) for unit in answer.values["units"]]
     assert units == ([expected] if expected else [])
     assert answer.changed == bool(expected)
 
@@ -182,7 +182,7 @@ def test_a_kernel_setting_that_was_reset_is_found_and_set_by_a_restart(node: Nod
         setting.write_text(f"{value}\n")
         wanted = {"unit": "a.service", "on_change": "restart"}
         answer = run_module("cpkit_files", wanted, constants=constants, path=node.path)
-        assert [each["why"] for each in answer.values["units"]] == why
+        assert [unit["why"] for unit in answer.values["units"]] == why
         assert node.restarts == len(why)
 
 

@@ -73,14 +73,14 @@ def test_ports_are_opened_and_probed_without_waiting_for_the_deadline(server: Ss
             "fsync": {"path": str(tmp_path), "count": 20, "seconds": 15},
             "vip": {"interface": "", "address": "127.0.0.1", "port": opened},
         }
-        found = run_agent(connection, partial(measuring.measure, **arguments), Measured, timeout=60)
-    assert [dial.error for dial in found.dials] == ["", "", "refused"]
-    assert list(found.busy) == [in_use]
-    assert found.fsync is not None
-    assert found.fsync.count == 20
-    assert found.fsync.p99_ms > 0
-    assert found.vip is not None
-    assert found.vip.answers
+        measured = run_agent(connection, partial(measuring.measure, **arguments), Measured, timeout=60)
+    assert [dial.error for dial in measured.dials] == ["", "", "refused"]
+    assert list(measured.busy) == [in_use]
+    assert measured.fsync is not None
+    assert measured.fsync.count == 20
+    assert measured.fsync.p99_ms > 0
+    assert measured.vip is not None
+    assert measured.vip.answers
     assert list(tmp_path.iterdir()) == []
 
 

@@ -49,21 +49,21 @@ def test_every_command_and_option_works_unless_a_later_release_dropped_it(today:
     for command, options in recorded(release)["commands"].items():
         words = command.split()
         for option in ["", *options.split()]:
-            found = translated(*words, *([option, "value"] if option else []))
-            if found:
-                known = today["commands"][" ".join(found[: len(words)])].split()
-                assert {each for each in found if each.startswith("-")} <= {*known}, (command, option)
+            arguments = translated(*words, *([option, "value"] if option else []))
+            if arguments:
+                known = today["commands"][" ".join(arguments[: len(words)])].split()
+                assert {word for word in arguments if word.startswith("-")} <= {*known}, (command, option)
             else:
-                kept = [each[command].split() for each in later(release, "commands") if command in each]
+                kept = [words[command].split() for words in later(release, "commands") if command in words]
                 assert release != RELEASES[-1]
-                assert not any(not option or option in each for each in kept), (command, option)
+                assert not any(not option or option in name for name in kept), (command, option)
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_variable_is_known(today: Release, release: str) -> None:
     known = {*today["variables"].split(), *compat.VARIABLES}
     assert {*recorded(release)["variables"].split()} <= known
-    assert not any({*compat.VARIABLES} & {*each.split()} for each in later(release, "variables"))
+    assert not any({*compat.VARIABLES} & {*variable.split()} for variable in later(release, "variables"))
 
 
 @pytest.mark.parametrize("name", RELEASES[1:])  # only commands and variables are recorded for the first

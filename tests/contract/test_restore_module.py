@@ -231,7 +231,7 @@ def test_a_damaged_snapshot_leaves_nothing(node: Node, damage: str) -> None:
     node.run_stage("begun")
     assert "etcdutl could not restore the snapshot" in node.run_stage("prepared").problem
     assert node.stage == "begun"
-    assert sorted(each.name for each in node.data.parent.iterdir()) == ["etcd"]
+    assert sorted(path.name for path in node.data.parent.iterdir()) == ["etcd"]
     assert content(node.data) == "old"
 
 
@@ -360,10 +360,10 @@ def test_etcds_data_is_not_moved_while_it_runs(node: Node) -> None:
 @pytest.mark.parametrize("stage", ["prepared", "quiet", "switched"])
 def test_a_rollback_starts_the_services_that_were_stopped(node: Node, stage: str) -> None:
     stages = ("begun", "prepared", "quiet", "switched")
-    for each in stages[: stages.index(stage) + 1]:
-        assert not node.run_stage(each).problem
-    for each in ("aborting", "reverted", "resumed", "aborted"):
-        assert not node.run_stage(each).problem
+    for earlier in stages[: stages.index(stage) + 1]:
+        assert not node.run_stage(earlier).problem
+    for earlier in ("aborting", "reverted", "resumed", "aborted"):
+        assert not node.run_stage(earlier).problem
     assert (node.running, node.guarded, content(node.data)) == (set(UNITS), set(), "old")
     assert sorted(path.name for path in node.data.parent.iterdir()) == ["etcd"]
     assert not (node.root / "snapshots").exists()
@@ -447,7 +447,7 @@ def test_check_mode_changes_nothing(node: Node) -> None:
     for stage in ("prepared", "quiet", "switched", "started", "aborting"):
         assert node.run_stage(stage, check=True).changed
     assert node.marker.read_bytes() == before
-    assert sorted(each.name for each in node.data.parent.iterdir()) == ["etcd"]
+    assert sorted(path.name for path in node.data.parent.iterdir()) == ["etcd"]
 
 
 def test_an_unreadable_marker_stops_every_stage(node: Node) -> None:
@@ -492,8 +492,8 @@ def test_three_members_start_with_the_restored_data(tmp_path: Path, source: tupl
             assert not node.run_stage("switched").problem
         local.data = {name: tmp_path / f"node-{name}" / "lib" / "etcd" for name in NAMES}
         started = [local.start(name) for name in NAMES]
-        for each in started:
-            wait_for_quorum(each)
+        for unit in started:
+            wait_for_quorum(unit)
         with member.client() as before, started[1].client(timeout=5) as after:
             revision = before.status().revision
             assert after.probe() == revision + BUMP
@@ -510,8 +510,8 @@ def test_three_members_start_with_the_restored_data(tmp_path: Path, source: tupl
                 after.keys(b"/", b"0", revision=revision, limit=1)
             now = after.prove_write(b"cpkit/test")
         hashes = set()
-        for each in started:
-            with each.client(timeout=5) as client:
+        for unit in started:
+            with unit.client(timeout=5) as client:
                 client.probe()
                 hashes.add(client.hash_kv(now).hash)
         assert len(hashes) == 1

@@ -41,7 +41,7 @@ def test_everything_is_moved_to_one_dated_directory_and_nothing_is_deleted(machi
     for path in ("etc/kubernetes/pki/ca.key", "var/lib/etcd/member/wal/0.wal", "etc/unit"):
         assert (moved / path).read_text() == path
         assert not (machine / path).exists()
-    assert [each.name for each in (machine / "aside").iterdir()] == [folder.name]
+    assert [path.name for path in (machine / "aside").iterdir()] == [folder.name]
     again = retire(machine, "etc/kubernetes", "var/lib/etcd", "etc/unit")
     assert (again.changed, again.values["folder"]) == (False, "")
 
@@ -67,7 +67,7 @@ def test_an_interrupted_call_resumes_with_the_same_directory(machine: Path) -> N
     done = retire(machine, "etc/unit")
     assert done.values["folder"] == str(folder)
     assert (folder / (machine / "etc/unit").relative_to("/")).read_text() == "etc/unit"
-    assert [each.name for each in (machine / "aside").iterdir()] == [folder.name]
+    assert [path.name for path in (machine / "aside").iterdir()] == [folder.name]
 
 
 def test_data_on_another_file_system_stays_there_and_is_linked(machine: Path, memory: Path) -> None:

@@ -139,13 +139,13 @@ def test_the_list_is_newest_first_over_all_clusters_and_has_a_limit(state_home: 
     for cluster, operation in (("prod", "bootstrap"), ("test", "bootstrap"), ("prod", "upgrade")):
         record_run(operation, cluster)
     (state_home / "clusters/prod/runs/20990101T000000.000Z-empty").mkdir()  # one that never began
-    assert [(each.cluster, each.operation) for each in list_runs()] == [
+    assert [(record.cluster, record.operation) for record in list_runs()] == [
         ("prod", "upgrade"),
         ("test", "bootstrap"),
         ("prod", "bootstrap"),
     ]
-    assert [each.operation for each in list_runs("prod")] == ["upgrade", "bootstrap"]
-    assert [each.operation for each in list_runs("prod", 1)] == ["upgrade"]
+    assert [record.operation for record in list_runs("prod")] == ["upgrade", "bootstrap"]
+    assert [record.operation for record in list_runs("prod", 1)] == ["upgrade"]
 
 
 def test_a_run_is_found_by_name_or_prefix_and_the_newest_without_one() -> None:
@@ -196,9 +196,9 @@ def test_the_page_draws_lanes_turns_leaders_latency_and_failures() -> None:
     record = record_run(action=record_upgrade)
     page = render_report(record)
     svg = timeline(page)
-    texts = [each.text for each in svg.iter("text")]
+    texts = [element.text for element in svg.iter("text")]
     assert {"all nodes", "cp1", "cp2", "cp3", "API latency"} <= set(texts)
-    titles = [str(each.text) for each in svg.iter("title")]
+    titles = [str(element.text) for element in svg.iter("title")]
     assert sum(title.startswith("Upgrade etcd on ") for title in titles) == 2
     assert "etcd leader changed from cp2 to cp1, term 3" in titles
     assert "1 of 2 requests failed at 1 s" in titles
@@ -304,7 +304,7 @@ def test_list_and_show_as_json_have_what_the_table_has() -> None:
     shown = json.loads(run_command("show", "-o", "json"))
     assert shown | row == shown
     assert [step["node"] for step in shown["steps"]] == ["cp1", "cp2"]
-    assert [each["node"] for each in shown["leaders"]] == ["cp2", "cp1"]
+    assert [change["node"] for change in shown["leaders"]] == ["cp2", "cp1"]
     assert shown["command"] == "ansible-playbook upgrade.yml"
     assert shown["report"] == json.loads((record.directory / "report.json").read_text())
 

@@ -33,7 +33,7 @@ def test_a_run_is_running_until_its_process_is_killed() -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"started\n"
-        assert [each.outcome for each in list_runs("prod")] == ["running"]
+        assert [record.outcome for record in list_runs("prod")] == ["running"]
         process.send_signal(signal.SIGKILL)
     (record,) = list_runs("prod")
     assert (record.outcome, record.reason) == ("killed", "the process died during: Upgrade etcd on cp1")
@@ -54,6 +54,6 @@ def test_a_killed_run_stays_killed_while_another_is_running() -> None:
         process.kill()
     killed = find_run("")
     with open_run("prod", "upgrade"):
-        assert [each.outcome for each in list_runs("prod")] == ["running", "killed"]
-    assert [each.outcome for each in list_runs("prod")] == ["done", "killed"]
+        assert [record.outcome for record in list_runs("prod")] == ["running", "killed"]
+    assert [record.outcome for record in list_runs("prod")] == ["done", "killed"]
     assert find_run(killed.name).outcome == "killed"

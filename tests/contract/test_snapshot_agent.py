@@ -255,7 +255,7 @@ def test_a_closed_port_is_reported_in_words() -> None:
 
 
 def test_certificates_are_matched_with_the_ca_file_that_signed_them() -> None:
-    found = parse_certificates(
+    parsed = parse_certificates(
         (
             Pem(f"{PKI}/ca.crt", CA[0], "match"),
             Pem(f"{PKI}/etcd/ca.crt", OTHER[0], "absent"),
@@ -264,7 +264,7 @@ def test_certificates_are_matched_with_the_ca_file_that_signed_them() -> None:
             Pem(f"{PKI}/broken.crt", "nothing", "absent"),
         )
     )
-    by_path = {each.path.removeprefix(f"{PKI}/"): each for each in found}
+    by_path = {certificate.path.removeprefix(f"{PKI}/"): certificate for certificate in parsed}
     assert by_path["apiserver.crt"].signed_by == f"{PKI}/ca.crt"
     assert by_path["apiserver.crt"].sans == ("a.example",)
     assert by_path["apiserver.crt"].not_after == FOREVER.timestamp()
@@ -274,8 +274,8 @@ def test_certificates_are_matched_with_the_ca_file_that_signed_them() -> None:
 
 
 def test_any_ca_of_a_bundle_may_have_signed_a_certificate() -> None:
-    found = parse_certificates((Pem(f"{PKI}/ca.crt", OTHER[0] + CA[0]), Pem(f"{PKI}/apiserver.crt", LEAF[0])))
-    assert [(each.subject, each.signed_by) for each in found] == [
+    parsed = parse_certificates((Pem(f"{PKI}/ca.crt", OTHER[0] + CA[0]), Pem(f"{PKI}/apiserver.crt", LEAF[0])))
+    assert [(certificate.subject, certificate.signed_by) for certificate in parsed] == [
         ("CN=other", f"{PKI}/ca.crt"),
         ("CN=ca", f"{PKI}/ca.crt"),
         ("CN=leaf", f"{PKI}/ca.crt"),

@@ -33,28 +33,28 @@ def test_the_service_account_key_is_compared_with_its_public_half(
     (folder / "sa.pub").write_text(public_to_pem(key))
     if state != "absent":
         (folder / "sa.key").write_text(key_to_pem(key if state == "match" else other))
-    found = pki.keys()[f"{folder}/sa.key"]
-    assert found["state"] == state
-    assert found["fingerprint"]
+    reported = pki.keys()[f"{folder}/sa.key"]
+    assert reported["state"] == state
+    assert reported["fingerprint"]
 
 
 def test_encryption_keys_are_distinguished_without_being_revealed(folder: Path) -> None:
     secret = base64.b64encode(Random(0).randbytes(32)).decode()
     (folder / "encryption.yaml").write_text(encryption_configuration(secret))
-    found = pki.keys()
-    assert list(found) == [f"{folder}/encryption.yaml#key1"]
-    assert secret[:8] not in json.dumps(found)
+    keys = pki.keys()
+    assert list(keys) == [f"{folder}/encryption.yaml#key1"]
+    assert secret[:8] not in json.dumps(keys)
     (folder / "encryption.yaml").write_text(encryption_configuration(base64.b64encode(b"0" * 32).decode()))
-    assert pki.keys() != found
+    assert pki.keys() != keys
 
 
 def test_of_two_encryption_keys_with_one_name_the_first_is_reported(folder: Path) -> None:
     text = encryption_configuration("b2xk")
     (folder / "encryption.yaml").write_text(text)
-    found = pki.keys()
+    keys = pki.keys()
     other = "      - aescbc:\n          keys:\n            - name: key1\n              secret: b3RoZXI=\n"
     (folder / "encryption.yaml").write_text(text.replace("      - identity", f"{other}      - identity"))
-    assert pki.keys() == found
+    assert pki.keys() == keys
 
 
 def test_embedded_credentials_of_a_kubeconfig_are_read_and_named_files_are_not(folder: Path) -> None:

@@ -161,9 +161,9 @@ def test_five_nodes_are_connected_at_once(server: Sshd) -> None:
         with connect(node) as connection:
             return connection.run(["hostname"], timeout=20).stdout
 
-    found = fan_out(nodes, hostname, deadline=20)
-    assert list(found) == [node.name for node in nodes]
-    assert len(set(found.values())) == 1
+    outcomes = fan_out(nodes, hostname, deadline=20)
+    assert list(outcomes) == [node.name for node in nodes]
+    assert len(set(outcomes.values())) == 1
 
 
 def test_a_tunnel_waits_for_a_client_that_reads_late(server: Sshd) -> None:

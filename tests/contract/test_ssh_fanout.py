@@ -26,13 +26,13 @@ def test_a_failure_hides_no_other_result() -> None:
             raise KeyError("bug")
         return 1
 
-    found = fan_out(NODES, work, deadline=2)
-    assert found["cp1"] == 1
-    assert isinstance(found["cp2"], Unreachable)
-    assert str(found["cp2"]) == "cp2: no answer"
-    assert isinstance(found["cp3"], CpkitError)
-    assert str(found["cp3"]) == "cp3: unexpected KeyError: 'bug'"
-    assert isinstance(found["cp3"].__cause__, KeyError)
+    outcomes = fan_out(NODES, work, deadline=2)
+    assert outcomes["cp1"] == 1
+    assert isinstance(outcomes["cp2"], Unreachable)
+    assert str(outcomes["cp2"]) == "cp2: no answer"
+    assert isinstance(outcomes["cp3"], CpkitError)
+    assert str(outcomes["cp3"]) == "cp3: unexpected KeyError: 'bug'"
+    assert isinstance(outcomes["cp3"].__cause__, KeyError)
 
 
 def test_a_node_that_hangs_times_out_and_the_order_is_kept() -> None:
@@ -44,12 +44,12 @@ def test_a_node_that_hangs_times_out_and_the_order_is_kept() -> None:
         return node.name
 
     start = time.monotonic()
-    found = fan_out(NODES, work, deadline=1)
+    outcomes = fan_out(NODES, work, deadline=1)
     release.set()
     assert time.monotonic() - start < 30
-    assert list(found) == ["cp1", "cp2", "cp3"]
-    assert str(found["cp1"]) == "cp1: timed out after 1 s"
-    assert found["cp3"] == "cp3"
+    assert list(outcomes) == ["cp1", "cp2", "cp3"]
+    assert str(outcomes["cp1"]) == "cp1: timed out after 1 s"
+    assert outcomes["cp3"] == "cp3"
 
 
 def test_without_nodes_there_are_no_results() -> None:

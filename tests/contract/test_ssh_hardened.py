@@ -38,10 +38,10 @@ def home(empty_home: Path) -> Path:
 
 def wait_until(condition: Callable[[], T | None]) -> T:
     end = time.monotonic() + 20
-    while not (found := condition()):
+    while not (result := condition()):
         assert time.monotonic() < end
         time.sleep(0.01)
-    return found
+    return result
 
 
 @pytest.fixture
@@ -204,8 +204,8 @@ def test_a_jump_host_that_is_down_is_asked_once(server: Sshd) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ssh = replace(server.node().ssh, proxy_jump=f"127.0.0.1:{silent.getsockname()[1]}")
         nodes = [Node(f"wk{n}", "127.0.0.1", "worker", ssh) for n in range(10)]
-        found = fan_out(nodes, lambda node: connect(node, timeout=3), deadline=20)
-    assert {str(error).partition(": no response")[0] for error in found.values()} == {
+        outcomes = fan_out(nodes, lambda node: connect(node, timeout=3), deadline=20)
+    assert {str(error).partition(": no response")[0] for error in outcomes.values()} == {
         f"{node.name}: SSH to {ssh.proxy_jump} failed" for node in nodes
     }
 

@@ -230,8 +230,8 @@ def test_a_failure_at_a_jump_host_names_it(server: Sshd, bastion: Sshd, home: Pa
 
 def test_a_failed_connection_leaves_nothing_open(server: Sshd, tmp_path: Path) -> None:
     def sockets() -> int:
-        found = Path("/proc/self/fd").iterdir()
-        return sum(str(fd.readlink()).startswith("socket") for fd in found if fd.is_symlink())
+        descriptors = Path("/proc/self/fd").iterdir()
+        return sum(str(fd.readlink()).startswith("socket") for fd in descriptors if fd.is_symlink())
 
     connect(server.node()).close()
     before = sockets()

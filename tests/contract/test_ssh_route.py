@@ -53,9 +53,9 @@ def test_include_match_and_comments_are_understood(config: Path) -> None:
 )
 @pytest.mark.usefixtures("config")
 def test_proxy_jumps_are_hops_before_the_node(jump: str, hops: list[str]) -> None:
-    found = route(SshTarget("cp1", proxy_jump=jump))
-    assert [f"{hop.user}@{hop}" for hop in found[:-1]] == hops
-    assert found[-1].host == "cp1"
+    resolved = route(SshTarget("cp1", proxy_jump=jump))
+    assert [f"{hop.user}@{hop}" for hop in resolved[:-1]] == hops
+    assert resolved[-1].host == "cp1"
 
 
 def test_a_proxy_jump_in_ssh_config_is_reached_by_its_own(config: Path) -> None:
@@ -64,9 +64,9 @@ def test_a_proxy_jump_in_ssh_config_is_reached_by_its_own(config: Path) -> None:
         "Host inner\n HostName 10.0.0.9\n User jumper\n ProxyJump outer\n"
         "Host outer\n Port 2222\n"
     )
-    found = route(SshTarget("cp1"))
-    assert [str(hop) for hop in found] == ["outer:2222", "10.0.0.9:22", "cp1:22"]
-    assert [hop.user for hop in found] == [ME, "jumper", "root"]
+    hops = route(SshTarget("cp1"))
+    assert [str(hop) for hop in hops] == ["outer:2222", "10.0.0.9:22", "cp1:22"]
+    assert [hop.user for hop in hops] == [ME, "jumper", "root"]
     # Only the first of a written chain is reached as its configuration says.
     written = route(SshTarget("cp1", proxy_jump="outer,inner"))
     assert [hop.host for hop in written] == ["outer", "10.0.0.9", "cp1"]

@@ -51,8 +51,8 @@ def test_an_api_server_is_asked_on_its_own_port(tmp_path: Path, monkeypatch: pyt
     assert services.StaticPods("control_plane", "192.0.2.1").api == ("192.0.2.1", 6443)
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests/kube-apiserver.yaml").write_text("    - --secure-port=7443\n")
-    found = services.StaticPods("control_plane", "192.0.2.1")
-    assert (found.port(services.API), found.port(2380)) == (7443, 2380)
+    reader = services.StaticPods("control_plane", "192.0.2.1")
+    assert (reader.port(services.API), reader.port(2380)) == (7443, 2380)
 
 
 @contextmanager

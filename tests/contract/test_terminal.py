@@ -32,15 +32,15 @@ FREE_TEXT = {"subject", "issuer", "error", "hint", "version", "serial", "why", "
 
 def poison(value: Any) -> None:
     """Put control characters and markup into every text that a node writes as it likes."""
-    for key, each in value.items() if isinstance(value, dict) else enumerate(value):
-        if key in FREE_TEXT and isinstance(each, str):
-            value[key] = f"{each}{HOSTILE}"
-        elif isinstance(each, dict | list):
-            poison(each)
+    for key, child in value.items() if isinstance(value, dict) else enumerate(value):
+        if key in FREE_TEXT and isinstance(child, str):
+            value[key] = f"{child}{HOSTILE}"
+        elif isinstance(child, dict | list):
+            poison(child)
 
 
 def assert_harmless(text: str) -> None:
-    assert not [each for each in (CLEARS, TITLES, "\x07", "\x9b", REVERSES) if each in text]
+    assert not [sequence for sequence in (CLEARS, TITLES, "\x07", "\x9b", REVERSES) if sequence in text]
 
 
 def test_names_stay_readable_and_json_means_the_same() -> None:

@@ -138,10 +138,10 @@ def test_containerd_reaches_registries_through_a_proxy_and_the_cluster_without(
     }
     write_units(tmp_path, {"containerd": "containerd"}, variables)
     lines = (tmp_path / "containerd.service.j2").read_text().splitlines()
-    found = [line.removeprefix("Environment=") for line in lines if line.startswith("Environment=")]
-    assert len(found) == len(expected)
-    assert all(line.startswith(start) for line, start in zip(found, expected, strict=True)), found
-    assert not found or found[-1].endswith(',10.96.0.0/12,10.244.0.0/16,192.0.2.100,.svc,.cluster.local"')
+    assignments = [line.removeprefix("Environment=") for line in lines if line.startswith("Environment=")]
+    assert len(assignments) == len(expected)
+    assert all(line.startswith(start) for line, start in zip(assignments, expected, strict=True)), assignments
+    assert not assignments or assignments[-1].endswith(',10.96.0.0/12,10.244.0.0/16,192.0.2.100,.svc,.cluster.local"')
 
 
 def test_systemd_reads_a_quoted_word_as_it_was(tmp_path: Path) -> None:

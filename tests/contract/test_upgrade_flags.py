@@ -45,8 +45,8 @@ def cluster(**variables: Any) -> Cluster:
 def test_unknown_flags_and_feature_gates_are_refused(
     binaries: dict[str, Binary], variables: dict[str, Any], component: str, message: str
 ) -> None:
-    found = list(refuse_flags(cluster(**variables), TARGET, binaries))
-    assert any(each.text.startswith(component) and message in each.text for each in found)
+    refusals = list(refuse_flags(cluster(**variables), TARGET, binaries))
+    assert any(refusal.text.startswith(component) and message in refusal.text for refusal in refusals)
 
 
 def test_known_flags_are_accepted(binaries: dict[str, Binary]) -> None:

@@ -131,11 +131,11 @@ class Load:
         if not self._stopped.is_set():
             self.watches_closed += 1
 
-    def run(self, connection: HTTPSConnection, each: int, paths: Sequence[str]) -> "Iterator[Load]":
+    def run(self, connection: HTTPSConnection, per_kind: int, paths: Sequence[str]) -> "Iterator[Load]":
         connection.request("GET", WATCH)
         answer, stream = connection.getresponse(), connection.sock
         stream.settimeout(None)
-        kinds = [*["new", "reused", "write"] * each, *paths]
+        kinds = [*["new", "reused", "write"] * per_kind, *paths]
         work = [*((self.client, kind) for kind in kinds), (self.watch, answer)]
         threads = [threading.Thread(target=target, args=(argument,), daemon=True) for target, argument in work]
         began = self._answered = time.monotonic()
@@ -166,16 +166,16 @@ def connector(kubeconfig: Path) -> Callable[[], HTTPSConnection]:
 
 
 @contextmanager
-def load(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE, paths: Sequence[str] = ()) -> Iterator[Load]:
-    """Send requests as an administrator while the body runs: `each` clients of every kind, and one per path."""
+def load(kubeconfig: Path, per_kind: int = CLIENTS, pace: float = PACE, paths: Sequence[str] = ()) -> Iterator[Load]:
+    """Send requests as an administrator while the body runs: `per_kind` clients of every kind, and one per path."""
     clients = Load(connector(kubeconfig), pace)
-    yield from clients.run(clients.connect(), each, paths)
+    yield from clients.run(clients.connect(), per_kind, paths)
 
 
 @contextmanager
-def no_failed_requests(kubeconfig: Path, each: int = CLIENTS, pace: float = PACE) -> Iterator[Load]:
+def no_failed_requests(kubeconfig: Path, per_kind: int = CLIENTS, pace: float = PACE) -> Iterator[Load]:
     """Send requests while the body runs, and check that none failed and no acknowledged write was lost."""
-    with load(kubeconfig, each, pace) as clients:
+    with load(kubeconfig, per_kind, pace) as clients:
         yield clients
     assert sum(clients.written.values()), clients
     assert not clients.failures, (str(clients), clients.failures[:5])

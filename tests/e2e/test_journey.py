@@ -41,7 +41,11 @@ class Journey:
     def serials(self) -> set[str]:
         """Return the serials of all leaf certificates."""
         credentials = self.read("certs")["credentials"]
-        return {each["serial"] for each in credentials if each["kind"] in {"leaf", "kubeconfig"} and each["serial"]}
+        return {
+            credential["serial"]
+            for credential in credentials
+            if credential["kind"] in {"leaf", "kubeconfig"} and credential["serial"]
+        }
 
     def uid(self, kind: str, name: str) -> str:
         return self.cluster.kubectl("get", kind, name, "-o", "jsonpath={.metadata.uid}")

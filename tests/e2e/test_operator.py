@@ -214,7 +214,7 @@ def test_a_certificate_that_expires_soon_is_renewed_although_the_leader_is_kille
     issued = datetime.now(UTC) - timedelta(hours=23)
     write_files(lab, "cp2", leaf_files(leaf, read_authorities(lab), days=1, now=issued))
     before, starts = serials(lab), cluster.unit_starts()
-    with no_failed_requests(cluster.kubeconfig, each=1, pace=0.2):
+    with no_failed_requests(cluster.kubeconfig, per_kind=1, pace=0.2):
         wait_until(lambda: condition(cluster, "Upgrading").get("status") == "True", 120)
         kill_leader(cluster)
         wait_until(lambda: bool(renewed(lab, before)), 180, poll=3)
@@ -234,7 +234,7 @@ def test_a_new_version_in_the_spec_reaches_all_nodes_although_replicas_are_kille
     def selects(component: str, version: object) -> bool:
         return bool(nodes_where(cluster, f"readlink /opt/cpkit/{component}/current | grep -x {version}"))
 
-    with no_failed_requests(cluster.kubeconfig, each=1, pace=0.2):
+    with no_failed_requests(cluster.kubeconfig, per_kind=1, pace=0.2):
         lock = '{"owner": "alice@elsewhere", "since": 1700000000}'
         cluster.on_each(f"mkdir -p /run/cpkit && echo '{lock}' >/run/cpkit/lock.json")
         patch(cluster, "controlplane", "cluster", kubernetesVersion=newest)

@@ -63,7 +63,7 @@ def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") ->
     pods, restarts, nodes = cluster.pods(), cluster.restarts(), cluster.ready_since()
     assert len(pods) == 2
     with (
-        load(cluster.kubeconfig, each=1, pace=0.2, paths=[METRIC]) as clients,
+        load(cluster.kubeconfig, per_kind=1, pace=0.2, paths=[METRIC]) as clients,
         cluster.requests_to_service() as requests,
     ):
         yield

@@ -39,15 +39,15 @@ def given(machine: Machine, component: str, *flags: str, **changes: Any) -> Mach
     process = machine.process(component)
     assert process
     names = {flag.partition("=")[0] for flag in flags}
-    kept = [each for each in process.arguments if each.partition("=")[0] not in names]
+    kept = [argument for argument in process.arguments if argument.partition("=")[0] not in names]
     process = replace(process, arguments=(*kept, *(flag for flag in flags if "=" in flag)), **changes)
     return replace(machine, processes={**machine.processes, component: (process,)})
 
 
 def second(machine: Machine = CP1) -> Machine:
     """The same as another node."""
-    found = TypeAdapter(Machine).dump_json(machine).decode()
-    other = found.replace("10.203.2.11", "10.203.2.12").replace("cp1", "cp2")
+    dumped = TypeAdapter(Machine).dump_json(machine).decode()
+    other = dumped.replace("10.203.2.11", "10.203.2.12").replace("cp1", "cp2")
     return TypeAdapter(Machine).validate_json(other)
 
 
@@ -79,7 +79,7 @@ def without(machine: Machine, component: str) -> Machine:
     ],
 )
 def test_what_cpkit_cannot_look_after_is_refused_by_name(machine: Machine, text: str) -> None:
-    assert [(each.node, each.text) for each in refusals.refuse_machine("cp1", machine)] == [("cp1", text)]
+    assert [(refusal.node, refusal.text) for refusal in refusals.refuse_machine("cp1", machine)] == [("cp1", text)]
 
 
 def test_a_node_of_kubeadm_is_not_refused() -> None:
@@ -129,12 +129,12 @@ def test_members_and_nodes_must_match_by_address() -> None:
     gone = MemberRow("b2", "cp9", ("https://10.203.2.19:2380",))
     new = FoundNode("cp2", ("10.203.2.12",), control_plane=True)
     cluster = replace(CLUSTER, nodes=(*CLUSTER.nodes, new))
-    found = [*refusals.refuse_unmatched(cluster, (*ROWS, gone))]
-    assert [each.text for each in found] == [
+    reasons = [*refusals.refuse_unmatched(cluster, (*ROWS, gone))]
+    assert [refusal.text for refusal in reasons] == [
         "no node has the address of etcd member cp9 (10.203.2.19)",
         "control-plane node cp2 (10.203.2.12) has no etcd member",
     ]
-    assert "etcdctl member remove b2" in found[0].hint
+    assert "etcdctl member remove b2" in reasons[0].hint
 
 
 def test_a_node_without_its_label_is_part_of_the_control_plane() -> None:
@@ -152,8 +152,8 @@ def test_a_node_without_its_label_is_part_of_the_control_plane() -> None:
 )
 def test_ipv6_may_only_come_second(services: str, addresses: tuple[str, ...], text: str | None) -> None:
     cluster = replace(CLUSTER, nodes=(FoundNode("cp1", addresses, control_plane=True),))
-    found = " ".join(each.text for each in refusals.refuse_addresses(cluster, services))
-    assert text in found if text else not found
+    texts = " ".join(refusal.text for refusal in refusals.refuse_addresses(cluster, services))
+    assert text in texts if text else not texts
 
 
 @pytest.mark.parametrize(
@@ -169,13 +169,13 @@ def test_ipv6_may_only_come_second(services: str, addresses: tuple[str, ...], te
 )
 def test_a_machine_of_another_cluster_is_refused(change: Callable[[Machine], Machine], text: str) -> None:
     addresses = ("10.203.2.13",) if "address" in text else ("10.203.2.12",)
-    (found,) = refusals.refuse_stranger("cp2", change(second()), addresses, CP1)
-    assert text in found.text
+    (refusal,) = refusals.refuse_stranger("cp2", change(second()), addresses, CP1)
+    assert text in refusal.text
 
 
 def test_an_inventory_holds_what_differs_from_cpkits_own_clusters() -> None:
-    found = settings_of({"cp1": CP1}, CLUSTER)
-    assert {name: value for name, value in found.values.items() if not isinstance(value, dict)} == {
+    settings = settings_of({"cp1": CP1}, CLUSTER)
+    assert {name: value for name, value in settings.values.items() if not isinstance(value, dict)} == {
         "cluster_layout": "kubeadm",
         "cluster_kubernetes_version": "1.36.3",
         "cluster_etcd_version": "3.6.16",
@@ -184,14 +184,14 @@ def test_an_inventory_holds_what_differs_from_cpkits_own_clusters() -> None:
         "etcd_auto_compaction_retention": "0",
         "pki_key_type": "rsa-2048",
     }
-    assert found.values["kube_scheduler_extra_args"] == {"profiling": "", "tls-min-version": "", "v": "2"}
-    flags = found.values["kube_apiserver_extra_args"]
+    assert settings.values["kube_scheduler_extra_args"] == {"profiling": "", "tls-min-version": "", "v": "2"}
+    flags = settings.values["kube_apiserver_extra_args"]
     assert flags["enable-admission-plugins"] == "NodeRestriction"
     assert flags["encryption-provider-config"] == flags["kubelet-certificate-authority"] == ""
     assert not {"advertise-address", "etcd-servers", "tls-cert-file", "service-cluster-ip-range"} & flags.keys()
-    assert found.values["kubelet_config"]["staticPodPath"] == "/etc/kubernetes/manifests"
-    assert "logging" not in found.values["kubelet_config"]
-    assert found.lost == ("kube-proxy: kubeadm did not install it, but cpkit would",)
+    assert settings.values["kubelet_config"]["staticPodPath"] == "/etc/kubernetes/manifests"
+    assert "logging" not in settings.values["kubelet_config"]
+    assert settings.lost == ("kube-proxy: kubeadm did not install it, but cpkit would",)
 
 
 def test_what_has_no_place_in_an_inventory_is_named() -> None:
@@ -203,8 +203,8 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
     machine = given(machine, "kube-apiserver", *issuers, "--tls-sni-cert-key=a,b", "--tls-sni-cert-key=c,d")
     cp2 = given(second(machine), "kube-controller-manager", "--node-monitor-period=2s")
     cluster = replace(CLUSTER, dns="10.96.0.3", kube_proxy="mode: ''\nconntrack: {maxPerCore: null}")
-    found = settings_of({"cp1": machine, "cp2": cp2}, cluster)
-    assert found.lost == (
+    settings = settings_of({"cp1": machine, "cp2": cp2}, cluster)
+    assert settings.lost == (
         "kube-apiserver: --tls-sni-cert-key several times: a,b and c,d",
         "kube-apiserver: HTTPS_PROXY in its environment",
         "kubelet: --cloud-provider=external",
@@ -212,9 +212,9 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
         "kube-controller-manager only on cp2: --node-monitor-period=2s",
         "cluster DNS: its address is 10.96.0.3, but cpkit would use 10.96.0.10",
     )
-    assert found.values["kube_proxy_config"] == {"mode": "iptables"}
-    assert found.values["kube_apiserver_extra_args"]["service-account-issuer"] == "https://new.example"
-    assert found.values["kube_apiserver_earlier_issuers"] == ["https://old.example"]
+    assert settings.values["kube_proxy_config"] == {"mode": "iptables"}
+    assert settings.values["kube_apiserver_extra_args"]["service-account-issuer"] == "https://new.example"
+    assert settings.values["kube_apiserver_earlier_issuers"] == ["https://old.example"]
 
 
 def test_the_names_that_users_gave_to_api_servers_are_kept() -> None:
@@ -238,22 +238,22 @@ def test_settings_of_etcds_environment_count_and_flags_come_first() -> None:
 def test_an_audit_policy_is_kept_whole_and_never_a_template() -> None:
     policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: Metadata}]\n"
     machine = given(CP1, "kube-apiserver", "--audit-policy-file=/etc/kubernetes/audit/policy.yaml")
-    found = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
-    assert found.values["kube_apiserver_audit_policy"] == policy
-    assert "audit-policy-file" not in found.values["kube_apiserver_extra_args"]
-    assert len(found.lost) == 1
+    settings = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
+    assert settings.values["kube_apiserver_audit_policy"] == policy
+    assert "audit-policy-file" not in settings.values["kube_apiserver_extra_args"]
+    assert len(settings.lost) == 1
     policy += "# {{ 1 + 1 }}"
-    found = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
-    request = InitRequest("prod", (("cp1", "10.203.2.11"),), (), "10.203.2.100", adopted=found.values)
+    settings = settings_of({"cp1": replace(machine, audit_policy=policy)}, CLUSTER)
+    request = InitRequest("prod", (("cp1", "10.203.2.11"),), (), "10.203.2.100", adopted=settings.values)
     assert draft_inventory(request).spec.kube_apiserver_audit_policy == policy
 
 
 def test_values_that_no_inventory_takes_do_not_keep_a_cluster_out() -> None:
     machine = given(CP1, "etcd", "--data-dir=/home/my etcd")
     machine = given(machine, "kube-apiserver", "--emulated-version=1.35", "--odd_name=1")
-    found = settings_of({"cp1": machine}, CLUSTER)
-    assert found.values["cluster_emulated_version"] == "1.35"
-    assert found.lost[1:] == (
+    settings = settings_of({"cp1": machine}, CLUSTER)
+    assert settings.values["cluster_emulated_version"] == "1.35"
+    assert settings.lost[1:] == (
         'etcd_data_dir: "/home/my etcd"',
         'kube_apiserver_extra_args: odd_name: "1"',
     )

@@ -21,11 +21,11 @@ def backup(days: float, *, revision: int = 0, proven: bool = False, cluster_id: 
 
 def kept_ages(backups: list[Manifest], retention: Retention) -> list[float]:
     """Return the ages, in days, of the backups that are kept."""
-    return [(NOON - each.created) / timedelta(days=1) for each in kept_backups(backups, retention)]
+    return [(NOON - backup.created) / timedelta(days=1) for backup in kept_backups(backups, retention)]
 
 
 def kept_backups(backups: list[Manifest], retention: Retention) -> list[Manifest]:
-    return [each for each, reasons in reasons_to_keep(backups, retention) if reasons]
+    return [backup for backup, reasons in reasons_to_keep(backups, retention) if reasons]
 
 
 def test_the_newest_backups_are_kept() -> None:
@@ -50,8 +50,8 @@ def test_weeks_begin_on_monday_and_months_on_the_first() -> None:
 
 def test_the_newest_proven_backup_is_kept_although_newer_ones_are_only_verified() -> None:
     backups = [backup(0), backup(1), backup(2, proven=True), backup(3, proven=True)]
-    found = reasons_to_keep(backups, Retention(last=1))
-    assert [reasons for _, reasons in found] == [["last", "newest"], [], ["newest drilled"], []]
+    decisions = reasons_to_keep(backups, Retention(last=1))
+    assert [reasons for _, reasons in decisions] == [["last", "newest"], [], ["newest drilled"], []]
 
 
 def test_without_a_proven_backup_the_newest_is_kept() -> None:
@@ -93,23 +93,23 @@ rules = st.builds(Retention, st.integers(0, 5), st.integers(0, 5), st.integers(0
 def test_any_rules_keep_what_they_promise_and_the_newest_backup(
     manifests: list[Manifest], retention: Retention
 ) -> None:
-    found = reasons_to_keep(manifests, retention)
+    decisions = reasons_to_keep(manifests, retention)
     ordered = newest_first(manifests)
-    assert [each for each, _ in found] == list(ordered)
+    assert [backup for backup, _ in decisions] == list(ordered)
     kept = kept_backups(manifests, retention)
     assert bool(kept) == bool(manifests)
-    always = [*ordered[: retention.last], *ordered[:1], *[each for each in ordered if each.proven][:1]]
-    assert all(each in kept for each in always)
-    days = {each.created.date() for each in manifests}
-    daily = {each.created.date() for each, reasons in found if "daily" in reasons}
+    always = [*ordered[: retention.last], *ordered[:1], *[backup for backup in ordered if backup.proven][:1]]
+    assert all(backup in kept for backup in always)
+    days = {backup.created.date() for backup in manifests}
+    daily = {backup.created.date() for backup, reasons in decisions if "daily" in reasons}
     assert daily == set(sorted(days, reverse=True)[: retention.daily])
     assert len(kept) <= retention.last + retention.daily + retention.weekly + retention.monthly + 2
 
 
 def with_growing_revisions(manifests: list[Manifest]) -> list[Manifest]:
     """Give backups revisions that grow with time."""
-    ordered = sorted(manifests, key=lambda each: each.created)
-    return [replace(each, revision=number) for number, each in enumerate(ordered, 1)]
+    ordered = sorted(manifests, key=lambda backup: backup.created)
+    return [replace(backup, revision=number) for number, backup in enumerate(ordered, 1)]
 
 
 @settings(max_examples=40)
@@ -123,8 +123,8 @@ def test_pruning_again_removes_nothing_more(manifests: list[Manifest], retention
 @given(backups, rules, st.integers(0, 3))
 def test_larger_counts_never_remove_more(manifests: list[Manifest], retention: Retention, more: int) -> None:
     wider = Retention(retention.last + more, retention.daily + more, retention.weekly + more, retention.monthly + more)
-    assert {each.name for each in kept_backups(manifests, retention)} <= {
-        each.name for each in kept_backups(manifests, wider)
+    assert {backup.name for backup in kept_backups(manifests, retention)} <= {
+        backup.name for backup in kept_backups(manifests, wider)
     }
 
 

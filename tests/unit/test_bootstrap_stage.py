@@ -45,7 +45,7 @@ def test_empty_machines_become_a_new_cluster() -> None:
 def test_an_even_number_of_running_members_is_warned_of() -> None:
     snapshot = snapshot_with(four_nodes)
     assert bootstrap_stage(snapshot).stage == "running"
-    warned = [found.text for found in judge(snapshot, ["etcd.members"]) if found.level != "ok"]
+    warned = [finding.text for finding in judge(snapshot, ["etcd.members"]) if finding.level != "ok"]
     (warning,) = warned
     assert re.search(r"4 voters .* 3\b", warning)
 
@@ -73,4 +73,4 @@ def test_a_single_node_without_peers_is_healthy() -> None:
         raw["plan"]["control_plane"] = {"cp1": raw["plan"]["control_plane"]["cp1"]}
         raw["nodes"]["cp1"]["host"]["peers"] = {}
 
-    assert not [found for found in judge(snapshot_with(one_node), ["node.peers"]) if found.blocks]
+    assert not [finding for finding in judge(snapshot_with(one_node), ["node.peers"]) if finding.blocks]

@@ -58,8 +58,8 @@ def new_succession(old: Authorities, names: tuple[Name, ...]) -> CaSuccession:
 
 
 def ca(authorities: Authorities, name: str) -> Authority:
-    found: Authority = getattr(authorities, name)
-    return found
+    authority: Authority = getattr(authorities, name)
+    return authority
 
 
 def write_stage(succession: CaSuccession, stage: Stage, held: Mapping[str, str]) -> dict[str, str]:
@@ -154,7 +154,9 @@ def test_certificates_verify_with_the_old_ca_until_distrust_and_with_the_new_one
             for leaf in SIGNED[name]:
                 chain = bundle(files[stage], f"{PKI}/{leaf}.crt")
                 accepted_by = {
-                    each for each, authority in generations.items() if verifies(chain, authority.certificate)
+                    generation
+                    for generation, authority in generations.items()
+                    if verifies(chain, authority.certificate)
                 }
                 assert accepted_by == {"trust": {"old"}, "issue": {"old", "new"}, "distrust": {"new"}}[stage], leaf
 
@@ -162,7 +164,7 @@ def test_certificates_verify_with_the_old_ca_until_distrust_and_with_the_new_one
 def verifies(chain: list[x509.Certificate], trusted: x509.Certificate) -> bool:
     """Return whether the first certificate chains to a CA, directly or through one of the others."""
     first, *others = chain
-    return is_signed(first, trusted) or any(is_signed(first, each) and is_signed(each, trusted) for each in others)
+    return is_signed(first, trusted) or any(is_signed(first, other) and is_signed(other, trusted) for other in others)
 
 
 def is_signed(certificate: x509.Certificate, by: x509.Certificate) -> bool:
@@ -182,10 +184,10 @@ def test_a_rotation_can_be_resumed_from_any_node_at_any_stage(
     old: Authorities, before: dict[str, str], names: tuple[Name, ...]
 ) -> None:
     succession = new_succession(old, names)
-    whole = {each: succession.files(each) for each in STAGES}
+    whole = {stage: succession.files(stage) for stage in STAGES}
     for stage in STAGES:
         again = resume_ca_rotation({**before, **whole[stage]}, names)
-        assert {each: again.files(each) for each in STAGES} == whole, stage
+        assert {stage: again.files(stage) for stage in STAGES} == whole, stage
         assert again.fingerprints == succession.fingerprints, stage
         assert all(fingerprint(old, name) != mark for name, mark in again.fingerprints.items()), stage
 

@@ -46,7 +46,7 @@ NODES = ("cp1", "cp2", "cp3")
 CHOICES = [names for count in range(1, 5) for names in combinations(CA_NAMES, count)]
 BASE = snapshot_with()
 BUNDLES: tuple[tuple[str, ...], ...] = (("old",), ("old", "new"), ("new", "old"), ("new",))
-LEADER = next(name for name, each in BASE.etcd.statuses.items() if each.id == each.leader)
+LEADER = next(name for name, status in BASE.etcd.statuses.items() if status.id == status.leader)
 
 
 def new_fingerprints(names: tuple[Name, ...]) -> dict[Name, str]:
@@ -60,21 +60,22 @@ def node_at_stage(node: str, stage: int, names: tuple[Name, ...], *, in_progress
     assert facts.host is not None
 
     def bundle(name: Name) -> list[str]:
-        return [f"{name}-{each}" for each in (BUNDLES[stage] if name in names else ("old",))]
+        return [f"{name}-{generation}" for generation in (BUNDLES[stage] if name in names else ("old",))]
 
     by_path = {FILES[name][0]: name for name in CA_NAMES}
     certificates = []
-    for each in facts.certificates:
-        if each.path == EMBEDDED:
+    for certificate in facts.certificates:
+        if certificate.path == EMBEDDED:
             continue
-        if each.path in AUTHORITIES:
+        if certificate.path in AUTHORITIES:
             certificates += [
-                replace(each, fingerprint=fingerprint, signer=fingerprint) for fingerprint in bundle(by_path[each.path])
+                replace(certificate, fingerprint=fingerprint, signer=fingerprint)
+                for fingerprint in bundle(by_path[certificate.path])
             ]
         else:
-            name = by_path[ca_file_of(each.path)]
+            name = by_path[ca_file_of(certificate.path)]
             generation = "new" if stage >= 2 and name in names else "old"
-            certificates.append(replace(each, signer=f"{name}-{generation}"))
+            certificates.append(replace(certificate, signer=f"{name}-{generation}"))
     embedded = Certificate(EMBEDDED, "", "", "", "", 0, 4e9, authority=True, signed_by=FILES["cluster"][0])
     certificates += [replace(embedded, fingerprint=fingerprint) for fingerprint in bundle("cluster")]
     rotation = Rotation(
@@ -127,7 +128,7 @@ def test_from_every_mixture_of_stages_all_nodes_finish_and_none_goes_back(names:
         assert reached == dict.fromkeys(NODES, 3)
         assert len(touched) == sum(3 - stage for stage in mixture), "no node is touched twice in a pass"
         for stage in STAGES:
-            nodes = [node for node, each in touched if each == stage]
+            nodes = [node for node, certificate in touched if certificate == stage]
             assert LEADER not in nodes[:-1], "etcd's leader is last in each pass"
 
 
@@ -199,22 +200,22 @@ def test_a_node_is_not_done_while_the_stages_previous_files_are_kept(stage: Stag
 
 def test_a_node_with_one_certificate_of_the_old_ca_is_not_done_with_issuing() -> None:
     snapshot = snapshot_at(dict.fromkeys(NODES, 2), CA_NAMES)
-    for place, each in enumerate(snapshot.nodes["cp3"].certificates):
-        if each.path in AUTHORITIES or each.path == EMBEDDED:
+    for place, certificate in enumerate(snapshot.nodes["cp3"].certificates):
+        if certificate.path in AUTHORITIES or certificate.path == EMBEDDED:
             continue
         certificates = list(snapshot.nodes["cp3"].certificates)
-        certificates[place] = replace(each, signer=each.signer.replace("new", "old"))
+        certificates[place] = replace(certificate, signer=certificate.signer.replace("new", "old"))
         nodes = {**snapshot.nodes, "cp3": replace(snapshot.nodes["cp3"], certificates=tuple(certificates))}
         assert pending_nodes(stage_pass("issue", new_fingerprints(CA_NAMES), {}), replace(snapshot, nodes=nodes)) == (
             "cp3",
-        ), each.path
+        ), certificate.path
 
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_node_whose_admin_conf_trusts_another_ca_is_not_done(stage: Stage) -> None:
     snapshot = snapshot_at(dict.fromkeys(NODES, STAGES.index(stage) + 1), ("cluster",))
     facts = snapshot.nodes["cp1"]
-    without = tuple(each for each in facts.certificates if each.path != EMBEDDED)
+    without = tuple(certificate for certificate in facts.certificates if certificate.path != EMBEDDED)
     behind = replace(snapshot, nodes={**snapshot.nodes, "cp1": replace(facts, certificates=without)})
     assert pending_nodes(stage_pass(stage, new_fingerprints(("cluster",)), {}), behind) == ("cp1",)
 
@@ -267,8 +268,8 @@ def test_another_rotation_is_refused_while_one_is_in_progress(wanted: tuple[Name
 
 
 def test_a_new_rotation_begins_when_nodes_agree_and_none_is_in_progress() -> None:
-    found = plan_ca_rotation(snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False), CA_NAMES)
-    assert (found.resumed, found.new) == (False, {})
+    planned = plan_ca_rotation(snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False), CA_NAMES)
+    assert (planned.resumed, planned.new) == (False, {})
 
 
 def test_no_rotation_begins_while_a_nodes_cas_are_unknown() -> None:
@@ -296,7 +297,8 @@ def test_nodes_with_different_cas_or_without_a_ca_key_are_refused_by_name() -> N
     snapshot = snapshot_at(dict.fromkeys(NODES, 0), CA_NAMES, in_progress=False)
     facts = snapshot.nodes["cp1"]
     external = tuple(
-        replace(each, key="absent") if each.path == FILES["cluster"][0] else each for each in facts.certificates
+        replace(certificate, key="absent") if certificate.path == FILES["cluster"][0] else certificate
+        for certificate in facts.certificates
     )
     snapshot = replace(snapshot, nodes={**snapshot.nodes, "cp1": replace(facts, certificates=external)})
     with pytest.raises(Refused, match=r"cp1: the private key of .*/ca\.crt is not on the node"):
@@ -339,12 +341,12 @@ def test_a_handshake_is_ok_only_with_the_answer_that_the_stage_promises(
     )
     for probe, accepts in answers.items():
         handshake = Handshake("etcd → etcd", generation, shows, probe)
-        (found,) = judge_handshakes({"cp1": (handshake,)}, stage)
-        assert (found.level == "ok") == (accepts == wanted), (probe, found)
-        assert found.level in {"ok", "fail"}
-    (found,) = judge_handshakes({"cp1": (Handshake("x", generation, shows, TIMED_OUT),)}, stage)
-    assert found.level == "unknown"
-    assert [each.level for each in judge_handshakes({"cp1": "no answer"}, stage)] == ["unknown"]
+        (finding,) = judge_handshakes({"cp1": (handshake,)}, stage)
+        assert (finding.level == "ok") == (accepts == wanted), (probe, finding)
+        assert finding.level in {"ok", "fail"}
+    (finding,) = judge_handshakes({"cp1": (Handshake("x", generation, shows, TIMED_OUT),)}, stage)
+    assert finding.level == "unknown"
+    assert [finding.level for finding in judge_handshakes({"cp1": "no answer"}, stage)] == ["unknown"]
 
 
 @pytest.mark.parametrize("kind", ["ecdsa-p256", "rsa-2048"])

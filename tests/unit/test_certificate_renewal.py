@@ -78,14 +78,14 @@ parsed = cache(parse_certificates)
 
 def pems(files: Files) -> tuple[Pem, ...]:
     """Return certificates as the agent reports them."""
-    found = []
+    certificates = []
     for path, content in files.items():
         certificate, key = (
             embedded_credentials(content) if path == ADMIN else (content, files.get(path[:-3] + "key", ""))
         )
         if path == ADMIN or path.endswith(".crt"):
-            found.append(Pem(path, certificate, key_state(certificate, key)))
-    return tuple(found)
+            certificates.append(Pem(path, certificate, key_state(certificate, key)))
+    return tuple(certificates)
 
 
 @cache
@@ -100,7 +100,7 @@ def key_state(certificate: str, key: str) -> str:
 
 
 def reasons(target: RenewalTarget) -> dict[str, dict[str, str]]:
-    return {node: {name: each.why for name, each in leaves.items()} for node, leaves in target.nodes.items() if leaves}
+    return {node: {name: leaf.why for name, leaf in leaves.items()} for node, leaves in target.nodes.items() if leaves}
 
 
 def test_nothing_is_due_after_a_bootstrap(cluster: Cluster, installed: dict[str, Files]) -> None:
@@ -110,7 +110,7 @@ def test_nothing_is_due_after_a_bootstrap(cluster: Cluster, installed: dict[str,
 def test_everything_is_renewed_on_demand(cluster: Cluster, installed: dict[str, Files]) -> None:
     target = due_leaves(cluster, snapshot_of(cluster, installed), Renewal(everything=True))
     assert {node: set(leaves) for node, leaves in reasons(target).items()} == {node: set(LEAF_NAMES) for node in NODES}
-    assert {each.why for each in target.leaves} == {"requested"}
+    assert {leaf.why for leaf in target.leaves} == {"requested"}
 
 
 def test_only_the_named_certificates_are_renewed(cluster: Cluster, installed: dict[str, Files]) -> None:
@@ -129,7 +129,7 @@ def test_certificates_are_due_ninety_days_before_they_expire(
 
 def test_certificates_of_the_future_are_due(cluster: Cluster, installed: dict[str, Files]) -> None:
     target = due_leaves(cluster, snapshot_of(cluster, installed, after=-2), Renewal())
-    assert {each.why for each in target.leaves} == {"is not valid yet"}
+    assert {leaf.why for leaf in target.leaves} == {"is not valid yet"}
     assert len(target.leaves) == len(NODES) * len(LEAF_NAMES)
 
 
@@ -282,7 +282,7 @@ def test_targets_are_merged_and_the_older_reason_is_kept() -> None:
         }
     )
     total = old.over(new)
-    assert {(each.node, each.name, each.why) for each in total.leaves} == {
+    assert {(leaf.node, leaf.name, leaf.why) for leaf in total.leaves} == {
         ("cp1", "apiserver", "requested"),
         ("cp1", "scheduler", "expires in 3 days"),
         ("cp2", "scheduler", "expires in 3 days"),
@@ -351,11 +351,11 @@ def test_other_certificates_are_added_to_an_unfinished_rotation(
 ) -> None:
     only = RotateCertsOptions(Renewal(only=frozenset({"scheduler"})))
     record_run(cluster, only, plan_rotation(cluster, snapshot_of(cluster, installed), only).target)
-    found = plan_rotation(
+    planned = plan_rotation(
         cluster, snapshot_of(cluster, installed), RotateCertsOptions(Renewal(only=frozenset({"apiserver"})))
     )
-    assert {each.name for each in found.target.leaves} == {"scheduler", "apiserver"}
-    assert found.resumed
+    assert {leaf.name for leaf in planned.target.leaves} == {"scheduler", "apiserver"}
+    assert planned.resumed
 
 
 @pytest.mark.usefixtures("empty_state")

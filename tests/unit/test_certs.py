@@ -12,7 +12,7 @@ DAY = 86400.0
 
 
 def listed(*edits: Edit) -> dict[tuple[str, str], Credential]:
-    return {(each.node, each.name): each for each in credentials(snapshot_with(*edits))}
+    return {(credential.node, credential.name): credential for credential in credentials(snapshot_with(*edits))}
 
 
 def cert(node: str, name: str, **changes: Any) -> Edit:
@@ -23,15 +23,19 @@ def test_every_leaf_ca_kubeconfig_and_key_of_every_node_is_listed() -> None:
     for node in ("cp1", "cp2", "cp3"):
         names = {name for on, name in listed() if on == node}
         assert names >= {*LEAF_NAMES, "ca", "etcd/ca", "front-proxy-ca", "sa.key", "encryption key key1", "loopback"}
-    assert {each.level for each in listed().values()} == {"ok"}
+    assert {credential.level for credential in listed().values()} == {"ok"}
 
 
 def test_a_node_that_does_not_answer_is_one_unknown_line() -> None:
     mine = [
-        each for (node, _), each in listed(unreachable("cp2"), unreachable("lb1")).items() if node in {"cp2", "lb1"}
+        credential
+        for (node, _), credential in listed(unreachable("cp2"), unreachable("lb1")).items()
+        if node in {"cp2", "lb1"}
     ]
-    assert [(each.node, each.kind, each.level) for each in mine] == [(n, "unknown", "unknown") for n in ("cp2", "lb1")]
-    assert all(each.error == "cannot be reached" for each in mine)
+    assert [(credential.node, credential.kind, credential.level) for credential in mine] == [
+        (n, "unknown", "unknown") for n in ("cp2", "lb1")
+    ]
+    assert all(credential.error == "cannot be reached" for credential in mine)
 
 
 def drop_served(raw: Raw) -> None:
@@ -60,7 +64,7 @@ def test_a_problem_is_marked_on_its_own_line_only(name: str, level: str, field: 
     before, after = listed(), listed(edit)
     assert after["cp1", name].level == level
     assert getattr(after["cp1", name], field) != getattr(before["cp1", name], field)
-    assert [place for place, each in after.items() if each.level != "ok"] == [("cp1", name)]
+    assert [place for place, credential in after.items() if credential.level != "ok"] == [("cp1", name)]
 
 
 def test_a_stopped_api_server_says_nothing_about_a_certificate() -> None:

@@ -60,7 +60,7 @@ def host_event(node: str, state: str = "changed", **more: Any) -> dict[str, Any]
 
 def restart(node: str, component: str, *diffs: tuple[str, str, str], action: str = "restart") -> Change:
     paths = tuple(path for path, _, _ in diffs)
-    return Change(node, component, action, paths, "", tuple(Diff(*each) for each in diffs))
+    return Change(node, component, action, paths, "", tuple(Diff(*diff) for diff in diffs))
 
 
 def test_units_and_their_files_are_read_from_events() -> None:
@@ -70,8 +70,8 @@ def test_units_and_their_files_are_read_from_events() -> None:
     ]
     differ = [diff("/etc/haproxy/haproxy.cfg", "a\n", "b\n")]
     event = host_event("lb1", paths=["/etc/haproxy/haproxy.cfg"], diff=differ, units=units)
-    found = changes_from_events([task("load_balancer"), event, host_event("lb2", "ok")])
-    assert [(each.node, each.component, each.action, len(each.diffs)) for each in found] == [
+    changes = changes_from_events([task("load_balancer"), event, host_event("lb2", "ok")])
+    assert [(change.node, change.component, change.action, len(change.diffs)) for change in changes] == [
         ("lb1", "haproxy", "reload", 1),
         ("lb1", "keepalived", "start", 0),
     ]
@@ -79,18 +79,18 @@ def test_units_and_their_files_are_read_from_events() -> None:
 
 def test_pki_files_are_named_by_the_task_without_keys_alone() -> None:
     paths = ["/etc/kubernetes/scheduler.kubeconfig"]
-    found = list(
+    changes = list(
         changes_from_events(
             [task("pki"), host_event("cp1"), host_event("cp2", "ok"), host_event("cp1", "ok", paths=paths)]
         )
     )
-    assert found == [Change("cp1", "PKI", "write", tuple(paths))]
+    assert changes == [Change("cp1", "PKI", "write", tuple(paths))]
 
 
 def test_a_task_without_files_is_described_by_its_name() -> None:
-    found = list(changes_from_events([task("kube_apiserver", "Bind the administrators"), host_event("cp1")]))
-    assert found == [Change("cp1", "kube-apiserver", "write", (), "Bind the administrators")]
-    assert group_of(found[0]) is FINISH, "no API server is restarted for it"
+    changes = list(changes_from_events([task("kube_apiserver", "Bind the administrators"), host_event("cp1")]))
+    assert changes == [Change("cp1", "kube-apiserver", "write", (), "Bind the administrators")]
+    assert group_of(changes[0]) is FINISH, "no API server is restarted for it"
 
 
 @cases("state", ["ok", "skipped", "failed", "unreachable", "ignored"])
@@ -121,14 +121,14 @@ def all_changes(order: Iterable[str] = NODES) -> list[Change]:
 
 @cases("order", list(permutations(NODES)))
 def test_the_order_of_steps_is_fixed_and_the_leader_is_last(order: tuple[str, ...]) -> None:
-    leader = next(name for name, each in HEALTHY.etcd.statuses.items() if each.id == each.leader)
-    found = plan_changes(HEALTHY, all_changes(order))
+    leader = next(name for name, status in HEALTHY.etcd.statuses.items() if status.id == status.leader)
+    planned = plan_changes(HEALTHY, all_changes(order))
     names = [LEAVES.name, FILES.name, BALANCERS.name, *(step.name for step in COMPONENTS), FINISH.name]
-    assert [each.name for each in found.rounds] == names
+    assert [group.name for group in planned.rounds] == names
     for step in (LEAVES, *COMPONENTS):
-        assert len(found.of(step)) == 3
-        assert found.of(step)[-1] == leader
-    assert found.of(BALANCERS) == LBS
+        assert len(planned.of(step)) == 3
+        assert planned.of(step)[-1] == leader
+    assert planned.of(BALANCERS) == LBS
 
 
 def test_an_interrupted_change_is_finished_or_undone_first() -> None:
@@ -138,16 +138,16 @@ def test_an_interrupted_change_is_finished_or_undone_first() -> None:
         assert host is not None
         nodes[name] = replace(nodes[name], host=replace(host, kept_change=True))
     snapshot = replace(HEALTHY, nodes=nodes)
-    found = plan_changes(snapshot, [*interrupted_changes(snapshot), *all_changes()])
-    assert (found.rounds[0].name, found.rounds[0].nodes) == (STOPPED.name, ("cp3",))
-    assert found.of(BALANCERS) == LBS
+    planned = plan_changes(snapshot, [*interrupted_changes(snapshot), *all_changes()])
+    assert (planned.rounds[0].name, planned.rounds[0].nodes) == (STOPPED.name, ("cp3",))
+    assert planned.of(BALANCERS) == LBS
     assert plan_changes(snapshot, interrupted_changes(snapshot)).drifted
     assert not list(interrupted_changes(HEALTHY))
 
 
 def test_an_interrupted_change_of_a_worker_is_finished_although_its_files_are_right() -> None:
     snapshot = snapshot_with(lambda raw: host(raw, "wk1").update(kept_change=True))
-    assert [each.nodes for each in plan_changes(snapshot, interrupted_changes(snapshot)).rounds] == [("wk1",)]
+    assert [group.nodes for group in plan_changes(snapshot, interrupted_changes(snapshot)).rounds] == [("wk1",)]
 
 
 def test_a_node_that_was_deleted_or_registered_anew_is_repaired() -> None:
@@ -158,23 +158,23 @@ def test_a_node_that_was_deleted_or_registered_anew_is_repaired() -> None:
             nodes["wk1"]["pod_range"] = "10.244.9.0/24"
 
     snapshot = snapshot_with(edit)
-    found = plan_changes(snapshot, node_changes(snapshot))
-    assert found.of(REGISTER) == ("cp1", "wk1")
-    assert found.of(FINISH) == ("cp1",), "which labels the control plane's Nodes"
+    planned = plan_changes(snapshot, node_changes(snapshot))
+    assert planned.of(REGISTER) == ("cp1", "wk1")
+    assert planned.of(FINISH) == ("cp1",), "which labels the control plane's Nodes"
     assert not list(node_changes(HEALTHY))
 
 
 def test_only_what_differs_is_in_the_plan() -> None:
-    found = plan_changes(HEALTHY, [restart("cp2", "kube-scheduler")])
-    assert [(each.nodes, each.actions) for each in found.rounds] == [(("cp2",), ("restart kube-scheduler",))]
+    planned = plan_changes(HEALTHY, [restart("cp2", "kube-scheduler")])
+    assert [(group.nodes, group.actions) for group in planned.rounds] == [(("cp2",), ("restart kube-scheduler",))]
     assert not plan_changes(HEALTHY, ()).drifted
     assert not plan_changes(HEALTHY, ()).rounds
 
 
 def test_only_chosen_nodes_are_changed_and_the_others_are_named() -> None:
-    found = plan_changes(HEALTHY, all_changes(), only={"cp1"})
-    assert {node for each in found.rounds for node in each.nodes} == {"cp1"}
-    assert found.left == ("cp2", "cp3", "lb1", "lb2")
+    planned = plan_changes(HEALTHY, all_changes(), only={"cp1"})
+    assert {node for group in planned.rounds for node in group.nodes} == {"cp1"}
+    assert planned.left == ("cp2", "cp3", "lb1", "lb2")
     assert plan_changes(HEALTHY, [restart("cp2", "etcd")], only={"cp1"}).drifted, (
         "the cluster has drifted though this node has not"
     )
@@ -191,7 +191,7 @@ def test_only_the_etcd_pass_transfers_leadership() -> None:
     assert [group_pass(group, NODES, HEALTHY).stops_etcd for group in COMPONENTS] == [True, False, False]
 
 
-@cases("fixed", [each for each in FIXED_SETTINGS if each.path.startswith(UNITS)])
+@cases("fixed", [setting for setting in FIXED_SETTINGS if setting.path.startswith(UNITS)])
 def test_a_fixed_flag_can_be_corrected_on_some_nodes_but_not_changed_on_all(
     fixed: Any,
 ) -> None:
@@ -258,8 +258,8 @@ def test_a_version_change_is_refused_with_the_upgrade_command_to_use() -> None:
     for change, hint, count in cases:
         refusals = list(refuse_version_changes(with_plan(**change)))
         assert len(refusals) == count
-        assert all(hint in each.hint for each in refusals)
-        assert {each.node for each in refusals} >= set(NODES)
+        assert all(hint in refusal.hint for refusal in refusals)
+        assert {refusal.node for refusal in refusals} >= set(NODES)
 
 
 def test_binaries_that_a_reset_has_left_are_no_version() -> None:
@@ -273,19 +273,21 @@ def test_binaries_that_a_reset_has_left_are_no_version() -> None:
 
 
 def test_until_an_upgrade_is_finalized_kubelets_may_be_one_version_behind() -> None:
-    found = {each.text.split()[0] for each in refuse_version_changes(with_plan(kubernetes="1.99.1", emulates="1.36"))}
-    assert found == {"kube-apiserver", "kube-controller-manager", "kube-scheduler"}
+    components = {
+        refusal.text.split()[0] for refusal in refuse_version_changes(with_plan(kubernetes="1.99.1", emulates="1.36"))
+    }
+    assert components == {"kube-apiserver", "kube-controller-manager", "kube-scheduler"}
 
 
 def test_equal_drift_is_printed_once_and_units_as_flags() -> None:
     texts = [(unit_text(name=node, v="2"), unit_text(name=node, v="4")) for node in NODES]
-    found = plan_changes(
-        HEALTHY, [restart(node, "etcd", (ETCD, *each)) for node, each in zip(NODES, texts, strict=True)]
+    planned = plan_changes(
+        HEALTHY, [restart(node, "etcd", (ETCD, *text)) for node, text in zip(NODES, texts, strict=True)]
     )
-    lines = format_drift(found)
+    lines = format_drift(planned)
     assert lines.count("cp1, cp2, cp3: etcd: restart") == 1
     assert [line.strip() for line in lines if "--" in line] == ["-  --v=2", "+  --v=4"]
-    assert drift_json(found)["drift"]
+    assert drift_json(planned)["drift"]
 
 
 def test_no_drift_is_one_line() -> None:
@@ -303,7 +305,7 @@ def test_the_end_of_a_run_counts_what_was_changed_whatever_changed_it() -> None:
 
 def test_an_earlier_issuer_may_be_added_and_the_own_one_not_replaced() -> None:
     def refusals(*issuers: str) -> list[object]:
-        after = "".join(unit_text(service_account_issuer=each) for each in issuers)
+        after = "".join(unit_text(service_account_issuer=issuer) for issuer in issuers)
         changes = [
             restart(node, "kube-apiserver", (API, unit_text(service_account_issuer="own"), after)) for node in NODES
         ]
@@ -318,5 +320,5 @@ def test_an_issuer_that_is_not_trusted_holds_up_only_a_change_of_the_issuers() -
     snapshot = snapshot_with(lambda raw: host(raw, "cp1").update(issuers=answers))
     change = restart("cp1", "kube-apiserver", (AUTHENTICATION, "", "jwt"), action="reload")
     assert group_of(change) in COMPONENTS, "one node at a time, and undone on failure"
-    assert [each.node for each in refuse_issuers(snapshot, [change])] == ["cp1"]
+    assert [refusal.node for refusal in refuse_issuers(snapshot, [change])] == ["cp1"]
     assert not [*refuse_issuers(snapshot, [restart("cp1", "etcd", (ETCD, "a", "b"))])]

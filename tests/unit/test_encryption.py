@@ -80,8 +80,8 @@ def mixtures() -> list[tuple[str, ...]]:
     neighbours = [
         (mine, other) for mine, other in product(order, order) if abs(order.index(mine) - order.index(other)) <= 1
     ]
-    found: set[tuple[str, ...]] = {nodes for pair in neighbours for nodes in product(pair, repeat=3)}
-    return sorted(nodes for nodes in found if set(nodes) not in ({""}, {"drop"}))
+    states: set[tuple[str, ...]] = {nodes for pair in neighbours for nodes in product(pair, repeat=3)}
+    return sorted(nodes for nodes in states if set(nodes) not in ({""}, {"drop"}))
 
 
 @cases("reached", mixtures())
@@ -91,10 +91,10 @@ def test_an_interrupted_run_resumes_with_the_same_key(reached: tuple[str, ...]) 
     assert (plan.new, plan.old, plan.begun) == (B, (A,), True)
     for name, stage in zip(nodes, reached, strict=True):
         passed = STAGES[: STAGES.index(stage) + 1] if stage else ()
-        assert [each for each in STAGES if plan.done(each, nodes[name].names)] == list(passed)
+        assert [stage for stage in STAGES if plan.done(stage, nodes[name].names)] == list(passed)
     assert [plan.wanted(stage) for stage in STAGES] == [(A, B), (B, A), (B,)]
     # The order of stages: no node writes with a key that another cannot read, nor loses one that another writes with.
-    held = {name: each.keys for name, each in nodes.items()}
+    held = {name: node.keys for name, node in nodes.items()}
     for stage, name in product(STAGES, nodes):
         if not plan.done(stage, [key.name for key in held[name]]):
             held[name] = plan.wanted(stage)
@@ -192,6 +192,6 @@ def test_the_hash_of_the_loaded_file_is_read_from_the_metric() -> None:
     metric = (
         'apiserver_encryption_config_controller_last_config_info{apiserver_id_hash="sha256:aa",hash="sha256:bb"} 1\n'
     )
-    found = LOADED.search(f"# HELP x\n{metric}")
-    assert found
-    assert found[1] == "bb"
+    match = LOADED.search(f"# HELP x\n{metric}")
+    assert match
+    assert match[1] == "bb"

@@ -25,12 +25,12 @@ def installed_alone(raw: Raw) -> None:
         for unit in ("containerd", "kubelet", "kube-proxy", "flannel"):
             facts["units"][unit].update(state="inactive", sub="dead", loaded="not-found")
         kept = raw["nodes"][name]["certificates"]
-        raw["nodes"][name]["certificates"] = [each for each in kept if not each["path"].endswith("kubelet.crt")]
+        raw["nodes"][name]["certificates"] = [name for name in kept if not name["path"].endswith("kubelet.crt")]
 
 
 def test_it_is_healthy_and_has_nothing_to_add() -> None:
     snapshot = snapshot_with(installed_alone)
-    assert [each for each in judge(snapshot) if each.blocks] == []
+    assert [finding for finding in judge(snapshot) if finding.blocks] == []
     assert bootstrap_stage(snapshot).stage == "running"
     assert [*node_changes(snapshot)] == []
     assert outdated_kubelets(snapshot, Version.parse("1.37.2")) == ()
@@ -42,9 +42,9 @@ def test_a_node_that_does_not_answer_is_taken_to_be_as_the_others() -> None:
 
 def test_its_timers_are_shown_until_they_are_removed() -> None:
     snapshot = snapshot_with(installed_alone)
-    (told,) = {each.text for each in judge(snapshot, ["node.timers"])}
+    (told,) = {finding.text for finding in judge(snapshot, ["node.timers"])}
     assert "renews certificates" in told
-    assert {each.node for each in timer_changes(snapshot)} == {*SERVERS}
+    assert {change.node for change in timer_changes(snapshot)} == {*SERVERS}
 
 
 def test_kubelets_are_added_where_they_were_asked_for_and_before_any_worker() -> None:

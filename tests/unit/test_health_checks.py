@@ -339,9 +339,11 @@ def problems(snapshot: Snapshot, check: str) -> list[Finding]:
 @cases(("check", "level", "node", "words", "edit"), CASES)
 def test_a_wrong_fact_is_reported(check: str, level: str, node: str, words: str, edit: Edit) -> None:
     before = problems(captured("healthy"), check)
-    found = [each for each in problems(snapshot_with(edit), check) if each not in before]
-    assert [each for each in found if each.level == level and each.node == node and words in each.text]
-    assert all(each.hint for each in found)
+    findings = [finding for finding in problems(snapshot_with(edit), check) if finding not in before]
+    assert [
+        finding for finding in findings if finding.level == level and finding.node == node and words in finding.text
+    ]
+    assert all(finding.hint for finding in findings)
 
 
 FACTS: list[tuple[str, str, object, str]] = [
@@ -363,7 +365,7 @@ FACTS: list[tuple[str, str, object, str]] = [
 @cases(("node", "name", "empty", "check"), FACTS)
 def test_a_missing_fact_is_never_healthy(node: str, name: str, empty: object, check: str) -> None:
     snapshot = snapshot_with(lambda raw: host(raw, node).update({name: empty}))
-    assert [each.node for each in judge(snapshot, [check]) if each.blocks].count(node) >= 1
+    assert [finding.node for finding in judge(snapshot, [check]) if finding.blocks].count(node) >= 1
 
 
 def test_another_pod_network_may_use_other_addresses_than_the_nodes() -> None:
@@ -373,7 +375,7 @@ def test_another_pod_network_may_use_other_addresses_than_the_nodes() -> None:
 
 def test_unreadable_certificates_are_not_healthy() -> None:
     snapshot = snapshot_with(lambda raw: raw["nodes"]["cp1"].update(certificates=[]))
-    assert [each.node for each in judge(snapshot, ["certs.present"]) if each.blocks] == ["cp1"]
+    assert [finding.node for finding in judge(snapshot, ["certs.present"]) if finding.blocks] == ["cp1"]
 
 
 def test_unread_leases_are_unknown() -> None:
@@ -381,7 +383,7 @@ def test_unread_leases_are_unknown() -> None:
         for node in ("cp1", "cp2", "cp3"):
             host(raw, node)["leases"] = {}
 
-    assert {each.level for each in judge(snapshot_with(forget), ["controllers.lease"])} == {"unknown"}
+    assert {finding.level for finding in judge(snapshot_with(forget), ["controllers.lease"])} == {"unknown"}
 
 
 def test_a_clock_offset_within_its_error_is_not_reported() -> None:
@@ -401,5 +403,5 @@ def test_databases_too_large_to_be_hashed_are_left_to_etcd() -> None:
         for status in raw["etcd"]["statuses"].values():
             status.update(db_size=2 << 30, hash=None)
 
-    (found,) = judge(snapshot_with(grow), ["etcd.hash"])
-    assert (found.level, "not compared" in found.text) == ("ok", True)
+    (finding,) = judge(snapshot_with(grow), ["etcd.hash"])
+    assert (finding.level, "not compared" in finding.text) == ("ok", True)

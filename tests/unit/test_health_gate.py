@@ -49,8 +49,8 @@ def test_the_hint_for_a_node_left_down_by_a_killed_run_is_the_same_command() -> 
         host(raw, "cp1")["units"]["kube-apiserver"].update(state="activating", sub="auto-restart")
         host(raw, "cp1")["kept_change"] = True
 
-    found = next(each for each in gate_before(snapshot_with(edit), "cp2") if each.check == "node.units")
-    assert "Run the same command again" in found.hint
+    floor = next(finding for finding in gate_before(snapshot_with(edit), "cp2") if finding.check == "node.units")
+    assert "Run the same command again" in floor.hint
 
 
 def test_a_node_whose_etcd_is_down_may_be_started_while_quorum_waits_for_it() -> None:
@@ -118,14 +118,16 @@ def test_of_two_members_either_may_be_restarted_and_neither_may_stay_down() -> N
     ],
 )
 def test_what_a_restart_cannot_fix_blocks_before_a_node_is_touched(check: str, change: Edit) -> None:
-    found = snapshot_with(change)
-    assert check in {each.check for each in gate_after(found, "cp2") if each.blocks}, "so it would be rolled back"
-    assert {each.check for each in gate_before(found, "cp2") if each.blocks} == {check}
+    snapshot = snapshot_with(change)
+    assert check in {finding.check for finding in gate_after(snapshot, "cp2") if finding.blocks}, (
+        "so it would be rolled back"
+    )
+    assert {finding.check for finding in gate_before(snapshot, "cp2") if finding.blocks} == {check}
 
 
 def test_a_partitioned_node_does_not_keep_a_changed_node_from_being_back() -> None:
     for node in ("cp2", "cp3"):
-        assert not [each for each in gate_after(captured("partitioned"), node) if each.blocks]
+        assert not [finding for finding in gate_after(captured("partitioned"), node) if finding.blocks]
     assert exit_code(gate_after(captured("partitioned"), "cp1")) == Exit.REFUSED
 
 
@@ -149,9 +151,9 @@ def test_a_node_that_could_not_restart_stays_up_unless_the_change_fixes_it(check
     def edit(raw: Raw) -> None:
         certificate(raw, "cp2", path).update(change)
 
-    found = gate_before(snapshot_with(edit), "cp2")
-    assert exit_code(found) == Exit.REFUSED
-    assert {each.check for each in found if each.blocks} == {check}
+    findings = gate_before(snapshot_with(edit), "cp2")
+    assert exit_code(findings) == Exit.REFUSED
+    assert {finding.check for finding in findings if finding.blocks} == {check}
     assert exit_code(gate_before(snapshot_with(edit), "cp2", allow_degraded=True)) == Exit.REFUSED
     assert exit_code(gate_before(snapshot_with(edit), "cp2", ignore=[check])) == Exit.OK
     assert exit_code(gate_before(snapshot_with(edit), "cp1")) == Exit.OK, "only cp2 is affected"
@@ -225,14 +227,14 @@ def readings(levels: str, *, deadline: float) -> tuple[int, str]:
     """Return how many readings were taken, and the level of the last; the last letter repeats."""
     names = {"o": "ok", "f": "fail", "u": "unknown", "w": "warn"}
     taken = count()
-    seen, found = wait_until_healthy(
+    seen, findings = wait_until_healthy(
         lambda: levels[min(next(taken), len(levels) - 1)],
         lambda letter: finding(names[letter]),
         deadline=deadline,
         pause=0.0,
     )
-    assert found == finding(names[seen])
-    return next(taken), found[0].level
+    assert findings == finding(names[seen])
+    return next(taken), findings[0].level
 
 
 def test_waiting_ends_at_the_first_good_reading() -> None:

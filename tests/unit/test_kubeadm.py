@@ -96,26 +96,34 @@ CASES: list[tuple[str, str, str, Edit]] = [
 
 @cases(("check", "node", "words", "edit"), CASES)
 def test_a_fault_is_found_and_the_advice_works_there(check: str, node: str, words: str, edit: Edit) -> None:
-    found = judge(snapshot_with(edit, of=NAME))
-    assert [each for each in found if each.check == check and each.node == node and words in each.text], found
-    bad = [each for each in found if each.level != "ok"]
-    assert [each for each in bad if not each.hint or USELESS.search(each.hint)] == []
+    findings = judge(snapshot_with(edit, of=NAME))
+    assert [
+        finding for finding in findings if finding.check == check and finding.node == node and words in finding.text
+    ], findings
+    bad = [finding for finding in findings if finding.level != "ok"]
+    assert [finding for finding in bad if not finding.hint or USELESS.search(finding.hint)] == []
 
 
 @cases(("check", "node", "words", "edit"), CASES)
 def test_no_advice_has_cpkit_change_a_cluster_of_kubespray(check: str, node: str, words: str, edit: Edit) -> None:
-    found = judge(snapshot_with(edit, lambda raw: raw["plan"].update(layout="kubespray"), of=NAME))
-    assert [each for each in found if each.check == check and each.node == node and words in each.text], found
-    assert [each for each in found if re.search("cpkit (?!health|certs|gate|backup|etcd)", each.hint)] == []
+    findings = judge(snapshot_with(edit, lambda raw: raw["plan"].update(layout="kubespray"), of=NAME))
+    assert [
+        finding for finding in findings if finding.check == check and finding.node == node and words in finding.text
+    ], findings
+    assert [finding for finding in findings if re.search("cpkit (?!health|certs|gate|backup|etcd)", finding.hint)] == []
 
 
 def test_a_cluster_without_pod_network_and_dns_lacks_nothing_else() -> None:
-    problems = [" ".join((each.level, each.check, each.node)) for each in judge(captured(NAME)) if each.level != "ok"]
+    problems = [
+        " ".join((finding.level, finding.check, finding.node))
+        for finding in judge(captured(NAME))
+        if finding.level != "ok"
+    ]
     assert problems == document(NAME)["expected"]
 
 
 def test_what_only_clusters_have_that_cpkit_installed_is_not_judged() -> None:
-    asked = {each.check for each in judge(captured(NAME), CHECKS)}
+    asked = {finding.check for finding in judge(captured(NAME), CHECKS)}
     assert asked.isdisjoint({"api.emulation", "certs.rotation", "node.timers"})
 
 
@@ -125,17 +133,17 @@ def test_every_other_remedy_is_one_of_kubeadms() -> None:
 
 
 def test_all_certificates_of_kubeadm_are_listed_and_fit() -> None:
-    found = {each.name: each for each in credentials(captured(NAME)) if each.node == "cp1"}
+    by_name = {credential.name: credential for credential in credentials(captured(NAME)) if credential.node == "cp1"}
     embedded = {f"{name}.conf" for name in ("admin", "super-admin", "controller-manager", "scheduler")}
     files = {"apiserver", "apiserver-etcd-client", "apiserver-kubelet-client", "front-proxy-client"}
     members = {"etcd/server", "etcd/peer", "etcd/healthcheck-client"}
-    assert found.keys() >= embedded | files | members | {"kubelet-client-current.pem", "ca", "etcd/ca", "sa.key"}
-    assert {each.level for each in found.values()} == {"ok"}
-    assert all(each.used_by for each in found.values() if each.kind != "ca")
+    assert by_name.keys() >= embedded | files | members | {"kubelet-client-current.pem", "ca", "etcd/ca", "sa.key"}
+    assert {credential.level for credential in by_name.values()} == {"ok"}
+    assert all(credential.used_by for credential in by_name.values() if credential.kind != "ca")
 
 
 @pytest.mark.parametrize(("edit", "back"), [(lambda _: None, True), (scheduler_stopped, False)])
 def test_the_gate_judges_static_pods(edit: Edit, back: bool) -> None:
     snapshot = snapshot_with(edit, of=NAME)
-    assert not any(each.blocks for each in gate_before(snapshot, "cp1"))
-    assert any(each.blocks for each in gate_after(snapshot, "cp1")) != back
+    assert not any(finding.blocks for finding in gate_before(snapshot, "cp1"))
+    assert any(finding.blocks for finding in gate_after(snapshot, "cp1")) != back

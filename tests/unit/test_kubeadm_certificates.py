@@ -100,7 +100,7 @@ def test_what_is_good_for_long_is_kept_and_what_expires_soon_is_not(held: Files)
 
 def test_a_kubelet_gets_a_certificate_only_when_it_can_no_longer_renew_its_own() -> None:
     expired = made(age=400)
-    (file,) = [each for each in renewed_files(NODE, expired, expired, Renewal()) if each.path == leaf_path(KUBELET)]
+    (file,) = [entry for entry in renewed_files(NODE, expired, expired, Renewal()) if entry.path == leaf_path(KUBELET)]
     certificate, key = pair({file.path: file.content}, KUBELET)
     assert certificate.not_valid_after_utc > datetime.now(UTC)
     assert certificate.public_key() == key_from_pem(key).public_key()

@@ -48,8 +48,8 @@ def test_the_version_of_etcd_is_left_to_kubeadm() -> None:
 
 def test_what_an_upgrade_would_undo_is_refused_by_its_lines() -> None:
     assert [*refuse_edits({"cp1": Difference()})] == []
-    (found,) = refuse_edits({"cp1": Difference(MANUAL), "cp2": Difference()})
-    assert found.text == (
+    (refusal,) = refuse_edits({"cp1": Difference(MANUAL), "cp2": Difference()})
+    assert refusal.text == (
         "kubeadm's upgrade would undo changes in /etc/kubernetes/manifests/kube-scheduler.yaml on cp1: -    - --v=2"
     )
     (unknown,) = refuse_edits({"cp1": Difference(error="kubeadm is not installed")})

@@ -76,24 +76,24 @@ def free_disk(node: str, count: int) -> Edit:
 )
 def test_a_member_is_defragmented_if_that_frees_enough(size: int, in_use: int, *, wanted: bool) -> None:
     snapshot = snapshot_with(member("cp2", db_size=size * MIB, db_in_use=in_use * MIB))
-    found = {each.node: each for each in candidates(snapshot)}
-    assert found["cp2"].wanted is wanted
-    assert not found["cp1"].wanted
+    by_node = {candidate.node: candidate for candidate in candidates(snapshot)}
+    assert by_node["cp2"].wanted is wanted
+    assert not by_node["cp1"].wanted
     forced = candidates(snapshot, force=True)
-    assert [each.node for each in forced if each.wanted] == ["cp2", "cp3", LEADER]
+    assert [candidate.node for candidate in forced if candidate.wanted] == ["cp2", "cp3", LEADER]
 
 
 def test_an_unreachable_member_is_not_left_out() -> None:
     snapshot = snapshot_with(unreachable("cp2"))
-    found = next(each for each in candidates(snapshot) if each.node == "cp2")
-    assert found.wanted
-    assert "cannot be reached" in found.reason
+    chosen = next(candidate for candidate in candidates(snapshot) if candidate.node == "cp2")
+    assert chosen.wanted
+    assert "cannot be reached" in chosen.reason
 
 
 def test_an_unknown_node_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match="'cp9' is not a control-plane node"):
         candidates(snapshot_with(), only=("cp1", "cp9"))
-    assert [each.node for each in candidates(snapshot_with(), only=("cp3", "cp1"))] == ["cp3", "cp1"]
+    assert [candidate.node for candidate in candidates(snapshot_with(), only=("cp3", "cp1"))] == ["cp3", "cp1"]
 
 
 def test_the_leader_comes_last_and_learners_first() -> None:
@@ -136,9 +136,9 @@ def test_a_member_of_a_healthy_cluster_can_be_defragmented() -> None:
 def test_no_member_is_defragmented_while_the_cluster_cannot_do_without_it(
     edit: Edit, check: str, *, nospace: bool
 ) -> None:
-    found = obstacles(snapshot_with(edit), "cp2", nospace=nospace)
-    assert check in {finding.check for finding in found}
-    assert all(finding.blocks for finding in found)
+    findings = obstacles(snapshot_with(edit), "cp2", nospace=nospace)
+    assert check in {finding.check for finding in findings}
+    assert all(finding.blocks for finding in findings)
 
 
 def test_with_nospace_only_other_problems_of_etcd_are_obstacles() -> None:
@@ -156,8 +156,8 @@ def test_with_nospace_only_other_problems_of_etcd_are_obstacles() -> None:
 
 def test_a_member_is_back_when_it_has_caught_up() -> None:
     for nospace in (False, True):
-        found = why_not_back(snapshot_with(member("cp2", applied=10)), "cp2", nospace=nospace)
-        assert [finding.check for finding in found] == ["etcd.lag"]
+        findings = why_not_back(snapshot_with(member("cp2", applied=10)), "cp2", nospace=nospace)
+        assert [finding.check for finding in findings] == ["etcd.lag"]
         assert why_not_back(snapshot_with(unreachable("cp2")), "cp2", nospace=nospace)
 
 

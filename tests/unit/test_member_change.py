@@ -42,8 +42,8 @@ def memberships_without_order(size: int) -> tuple[Membership, ...]:
 
 def possible(states: Iterable[tuple[State, ...]]) -> tuple[Membership, ...]:
     """Return the memberships with these states that etcd allows: at most one learner, and a voter."""
-    found = (voters(*each) for each in states if each.count(L) <= 1)
-    return tuple(each for each in found if each.voters)
+    memberships = (voters(*state) for state in states if state.count(L) <= 1)
+    return tuple(members for members in memberships if members.voters)
 
 
 def keeps_quorum(membership: Membership) -> bool:

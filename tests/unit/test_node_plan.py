@@ -69,8 +69,8 @@ def at_new_address(node: str, address: str) -> Edit:
     return edit
 
 
-def stage_names(found: object) -> list[str]:
-    return [stage.what for stage in found.stages]  # type: ignore[attr-defined]
+def stage_names(planned: object) -> list[str]:
+    return [stage.what for stage in planned.stages]  # type: ignore[attr-defined]
 
 
 REPLACEMENT = ["now", "without cp2", "with cp2"]
@@ -96,15 +96,15 @@ REPLACEMENT = ["now", "without cp2", "with cp2"]
     ],
 )
 def test_a_replacement_has_only_the_stages_that_are_left(snapshot: Snapshot, stages: list[str]) -> None:
-    found = plan_replacement(snapshot, "cp2", CP2, moves=False)
-    assert stage_names(found) == stages
-    assert (found.gone is not None) == ("without cp2" in stages)
-    assert not found.nothing
+    planned = plan_replacement(snapshot, "cp2", CP2, moves=False)
+    assert stage_names(planned) == stages
+    assert (planned.gone is not None) == ("without cp2" in stages)
+    assert not planned.nothing
 
 
 def test_a_machine_that_is_off_can_be_replaced_by_another() -> None:
-    found = plan_replacement(snapshot_with(powered_off("cp2")), "cp2", NodeOptions(("cp2",), OTHER), moves=True)
-    assert stage_names(found) == REPLACEMENT
+    planned = plan_replacement(snapshot_with(powered_off("cp2")), "cp2", NodeOptions(("cp2",), OTHER), moves=True)
+    assert stage_names(planned) == REPLACEMENT
     with pytest.raises(Unreachable, match="replacement host is unreachable"):
         plan_replacement(snapshot_with(powered_off("cp2")), "cp2", CP2, moves=False)
 

@@ -55,7 +55,7 @@ def status(snapshot: Snapshot, change: Condition = IDLE) -> dict[str, Any]:
 
 
 def conditions(snapshot: Snapshot) -> dict[str, str]:
-    return {each["type"]: each["status"] for each in status(snapshot)["conditions"]}
+    return {condition["type"]: condition["status"] for condition in status(snapshot)["conditions"]}
 
 
 def test_the_status_answers_what_a_person_on_call_asks() -> None:
@@ -71,7 +71,7 @@ def test_the_status_answers_what_a_person_on_call_asks() -> None:
     assert (one_off["members"], one_off["mayFail"]) == ("2/3", 0)
     assert conditions(captured("one_off"))["FaultTolerant"] == "False"
     assert conditions(captured("one_off"))["Healthy"] != "True"
-    lost = {each["type"]: each for each in status(captured("two_off"))["conditions"]}
+    lost = {condition["type"]: condition for condition in status(captured("two_off"))["conditions"]}
     assert lost["FaultTolerant"]["message"] == "etcd has no quorum"
 
 
@@ -88,7 +88,7 @@ def test_nodes_that_cannot_be_asked_leave_no_condition_as_it_was() -> None:
     before = status(captured("healthy"))
     now = unread_status("there is no Secret", IDLE, before, 4, NOW)
     assert (now["message"], now["members"]) == ("there is no Secret", "3/3")
-    assert {each["type"]: each["status"] for each in now["conditions"]} == {
+    assert {condition["type"]: condition["status"] for condition in now["conditions"]} == {
         "Healthy": "Unknown",
         "FaultTolerant": "Unknown",
         "CertificatesValid": "Unknown",
@@ -225,9 +225,9 @@ def test_an_impossible_schedule_is_explained(schedule: str, zone: str) -> None:
 def test_what_is_due_is_changed_unless_it_has_to_wait(
     spec: dict[str, Any], applied: str, due: Due, failed: tuple[str, ...], expected: str | None
 ) -> None:
-    found = next_change(SPEC | spec, applied, due, dict.fromkeys(failed, FAILED), NOW)
-    assert (found.reason if found else None) == expected
-    assert isinstance(found, Change) == (expected in {RENEW, UPGRADE})
+    change = next_change(SPEC | spec, applied, due, dict.fromkeys(failed, FAILED), NOW)
+    assert (change.reason if change else None) == expected
+    assert isinstance(change, Change) == (expected in {RENEW, UPGRADE})
 
 
 def test_only_certificates_that_expire_are_renewed_unasked() -> None:
@@ -236,8 +236,10 @@ def test_only_certificates_that_expire_are_renewed_unasked() -> None:
         held["not_before"], held["not_after"] = raw["taken"] - 300 * DAY, raw["taken"] + days * DAY
 
     def count(snapshot: Snapshot, days: float = 90) -> int:
-        found = next(each for each in snapshot.nodes["cp1"].certificates if each.path.endswith("/apiserver.crt"))
-        differs = DueLeaf("cp1", "apiserver", found.fingerprint, found.serial, "names what the inventory does not")
+        certificate = next(cert for cert in snapshot.nodes["cp1"].certificates if cert.path.endswith("/apiserver.crt"))
+        differs = DueLeaf(
+            "cp1", "apiserver", certificate.fingerprint, certificate.serial, "names what the inventory does not"
+        )
         return count_expiring(snapshot, (differs, DueLeaf("cp2", "apiserver", "", "", "is missing")), days)
 
     assert (count(captured("healthy")), count(snapshot_with(age))) == (0, 1)
@@ -272,22 +274,24 @@ def manifest(name: str, proven: bool = False) -> dict[str, Any]:
 
 
 def backup(name: str, **fields: Any) -> dict[str, Any]:
-    found = {"phase": "Completed", "backup": name, "store": "s3://a", "verified": "2031-05-06T03:00:00Z"}
-    return {"metadata": {"name": name}, "spec": {}, "status": found | fields}
+    backup_status = {"phase": "Completed", "backup": name, "store": "s3://a", "verified": "2031-05-06T03:00:00Z"}
+    return {"metadata": {"name": name}, "spec": {}, "status": backup_status | fields}
 
 
 def test_commands_and_manifests_take_any_text_as_one_word() -> None:
     store = "s3://backups/it's $(reboot)"
     assert shlex.split(backup_status(manifest("a"), store)["restore"])[4:6] == ["--store", store]
     image = "registry.example.org/cpkit:0.1 # {x: y}"
-    deployment = next(each for each in YAML(typ="safe").load_all(manifests(image)) if each["kind"] == "Deployment")
+    deployment = next(
+        document for document in YAML(typ="safe").load_all(manifests(image)) if document["kind"] == "Deployment"
+    )
     assert deployment["spec"]["template"]["spec"]["containers"][0]["image"] == image
 
 
 def test_backups_follow_what_is_in_their_store() -> None:
     ours = [backup("a"), backup("b"), backup("gone"), backup("elsewhere", store="s3://b")]
     changes = compare_backups(ours, [manifest("a"), manifest("b", proven=True), manifest("new")], "s3://a")
-    assert [each["name"] for each in changes.create] == ["new"]
+    assert [entry["name"] for entry in changes.create] == ["new"]
     assert [*changes.update] == ["b"]
     assert changes.delete == ("gone",)
 

@@ -136,9 +136,9 @@ def problems(*changed: NodeState, **options: Any) -> list[Finding]:
 
 
 def only_problem(*changed: NodeState, **options: Any) -> Finding:
-    found = problems(*changed, **options)
-    assert len(found) == 1, found
-    return found[0]
+    findings = problems(*changed, **options)
+    assert len(findings) == 1, findings
+    return findings[0]
 
 
 def with_facts(name: str, **changes: Any) -> NodeState:
@@ -176,9 +176,9 @@ def test_every_problem_has_a_hint() -> None:
         state("cp3", facts=None, trouble=AccessProblem("python3", "python3 is missing", "Install it.")),
         with_facts("lb1", packages={"haproxy": "missing"}, resolved=(), balancing_in_use=True),
     ]
-    found = problems(*unhealthy)
-    assert len({finding.check for finding in found}) >= 10
-    assert [finding for finding in found if not finding.hint] == []
+    findings = problems(*unhealthy)
+    assert len({finding.check for finding in findings}) >= 10
+    assert [finding for finding in findings if not finding.hint] == []
 
 
 @cases(
@@ -197,12 +197,12 @@ def test_every_problem_has_a_hint() -> None:
     ],
 )
 def test_operating_systems_are_judged_by_release(release: dict[str, str], level: str) -> None:
-    found = [
+    findings = [
         f
         for f in judge_preflight(snapshot(with_facts("cp1", os=release)))
         if f.check == "os.supported" and f.node == "cp1"
     ]
-    assert [finding.level for finding in found] == [level]
+    assert [finding.level for finding in findings] == [level]
 
 
 @cases(
@@ -240,9 +240,9 @@ def test_operating_systems_are_judged_by_release(release: dict[str, str], level:
     ],
 )
 def test_one_problem_of_a_machine_is_one_finding(changes: dict[str, Any], check: str, level: str) -> None:
-    found = problems(with_facts("cp1", **changes))
-    assert {(finding.check, finding.level) for finding in found} == {(check, level)}
-    assert "cp1" in {finding.node for finding in found}
+    findings = problems(with_facts("cp1", **changes))
+    assert {(finding.check, finding.level) for finding in findings} == {(check, level)}
+    assert "cp1" in {finding.node for finding in findings}
 
 
 def test_another_file_may_name_the_dns_servers_of_pods() -> None:
@@ -299,11 +299,11 @@ def listener(port: int, address: str = "0.0.0.0", **changes: Any) -> Listener:  
 def test_a_port_in_use_is_reported_with_who_holds_it_and_no_command_to_stop_it(
     node: str, held: Listener, who: str
 ) -> None:
-    found = only_problem(with_facts(node, listeners=(held,)))
-    assert (found.check, found.node) == ("ports.free", node)
-    assert "port 6443" in found.text
-    assert who in found.text
-    assert "`" not in found.hint
+    finding = only_problem(with_facts(node, listeners=(held,)))
+    assert (finding.check, finding.node) == ("ports.free", node)
+    assert "port 6443" in finding.text
+    assert who in finding.text
+    assert "`" not in finding.hint
 
 
 @cases(
@@ -336,31 +336,31 @@ def dials(*failed: tuple[str, int, str]) -> Measured:
 
 def test_a_blocked_port_is_reported_with_both_nodes() -> None:
     dropped = dials(("cp2", 2379, ""), ("cp2", 2380, "timeout"), ("cp3", 2380, ""))
-    found = only_problem(state("cp1", measured=dropped))
-    assert found.text == "cp1 cannot reach cp2:2380 (timed out)"
-    assert "to 10.0.0.2" in found.hint
+    finding = only_problem(state("cp1", measured=dropped))
+    assert finding.text == "cp1 cannot reach cp2:2380 (timed out)"
+    assert "to 10.0.0.2" in finding.hint
 
 
 def test_a_port_that_several_nodes_cannot_reach_is_one_finding() -> None:
-    found = only_problem(*(state(name, measured=dials(("cp2", 2380, "timeout"))) for name in ("cp1", "cp3")))
-    assert (found.node, found.text) == ("cp2", "cp1 and cp3 cannot reach cp2:2380 (timed out)")
+    finding = only_problem(*(state(name, measured=dials(("cp2", 2380, "timeout"))) for name in ("cp1", "cp3")))
+    assert (finding.node, finding.text) == ("cp2", "cp1 and cp3 cannot reach cp2:2380 (timed out)")
 
 
 def test_unreachable_ports_of_one_node_are_one_finding() -> None:
-    found = only_problem(state("cp1", measured=dials(("cp2", 2380, "no route"), ("cp2", 2379, "no route"))))
-    assert found.text == "cp1 cannot reach cp2:2379,2380 (no route, or rejected by a firewall)"
+    finding = only_problem(state("cp1", measured=dials(("cp2", 2380, "no route"), ("cp2", 2379, "no route"))))
+    assert finding.text == "cp1 cannot reach cp2:2379,2380 (no route, or rejected by a firewall)"
 
 
 def test_a_port_that_could_not_be_opened_is_not_called_unreachable() -> None:
     refused = state("cp1", measured=dials(("cp2", 2380, "refused")))
     unopened = state("cp2", measured=Measured((), {2380: "Address already in use"}))
-    found = only_problem(refused, unopened)
-    assert (found.level, found.node) == ("unknown", "cp2")
+    finding = only_problem(refused, unopened)
+    assert (finding.level, finding.node) == ("unknown", "cp2")
 
 
 def test_lost_measurements_are_unknown() -> None:
-    found = only_problem(state("cp1", measured=None, unmeasured="the measurements were lost: timeout"))
-    assert (found.check, found.level) == ("ports.reachable", "unknown")
+    finding = only_problem(state("cp1", measured=None, unmeasured="the measurements were lost: timeout"))
+    assert (finding.check, finding.level) == ("ports.reachable", "unknown")
 
 
 def test_a_slow_or_failed_fsync_is_reported() -> None:
@@ -390,8 +390,8 @@ def test_a_vip_held_by_the_clusters_load_balancer_is_accepted() -> None:
 def test_a_load_balancer_may_take_the_vip_between_two_probes() -> None:
     assert problems(with_facts("lb2", units=(KEEPALIVED,)), vip_answers("lb1", mac("lb2"))) == []
     assert "from lb2" in only_problem(vip_answers("lb1", mac("lb2"))).text, "without keepalived it must not have it"
-    found = only_problem(with_facts("cp2", units=(KEEPALIVED,)), vip_answers("lb1", mac("cp2")))
-    assert "from cp2" in found.text
+    finding = only_problem(with_facts("cp2", units=(KEEPALIVED,)), vip_answers("lb1", mac("cp2")))
+    assert "from cp2" in finding.text
 
 
 def test_a_vip_on_a_load_balancer_without_keepalived_is_warned_of() -> None:
@@ -399,14 +399,14 @@ def test_a_vip_on_a_load_balancer_without_keepalived_is_warned_of() -> None:
 
 
 def test_a_vip_on_a_control_plane_node_is_refused() -> None:
-    found = problems(with_vip("cp1"), vip_answers("lb1", mac("cp1")), vip_answers("lb2", mac("cp1")))
-    assert [(finding.check, finding.node, finding.level) for finding in found] == [("vip.unused", "cp1", "fail")]
+    findings = problems(with_vip("cp1"), vip_answers("lb1", mac("cp1")), vip_answers("lb2", mac("cp1")))
+    assert [(finding.check, finding.node, finding.level) for finding in findings] == [("vip.unused", "cp1", "fail")]
 
 
 def test_an_unknown_machine_with_the_vip_is_reported_once() -> None:
-    found = only_problem(vip_answers("lb1", "52:54:00:aa:bb:cc"), vip_answers("lb2", "52:54:00:aa:bb:cc"))
-    assert "52:54:00:aa:bb:cc" in found.text
-    assert "outside this inventory" in found.text
+    finding = only_problem(vip_answers("lb1", "52:54:00:aa:bb:cc"), vip_answers("lb2", "52:54:00:aa:bb:cc"))
+    assert "52:54:00:aa:bb:cc" in finding.text
+    assert "outside this inventory" in finding.text
 
 
 def test_a_vip_that_answers_from_beyond_a_router_is_reported() -> None:
@@ -428,8 +428,8 @@ def test_the_endpoint_must_resolve_and_fit_the_balancers_network() -> None:
 
 
 def test_an_interface_for_the_vip_must_exist() -> None:
-    found = problems(of=cluster(load_balancer_interface="eth7"))
-    assert {(finding.check, finding.node, finding.level) for finding in found} == {
+    findings = problems(of=cluster(load_balancer_interface="eth7"))
+    assert {(finding.check, finding.node, finding.level) for finding in findings} == {
         ("endpoint.binding", "lb1", "fail"),
         ("endpoint.binding", "lb2", "fail"),
     }
@@ -462,14 +462,14 @@ def test_an_unmarked_node_with_this_clusters_ca_belongs_to_it() -> None:
     ],
 )
 def test_leftovers_of_another_cluster_are_refused_with_the_command_to_remove_them(changes: dict[str, Any]) -> None:
-    found = only_problem(with_facts("cp1", **OURS), with_facts("cp2", **OURS), with_facts("cp3", **changes))
-    assert (found.check, found.node, found.level) == ("leftovers", "cp3", "fail")
-    assert "`" in found.hint
+    finding = only_problem(with_facts("cp1", **OURS), with_facts("cp2", **OURS), with_facts("cp3", **changes))
+    assert (finding.check, finding.node, finding.level) == ("leftovers", "cp3", "fail")
+    assert "`" in finding.hint
 
 
 def test_two_clusters_of_one_name_are_both_named_when_neither_is_in_the_majority() -> None:
-    found = problems(with_facts("cp1", **OURS), with_facts("cp2", **OURS | {"marker_id": "b"}))
-    assert [finding.node for finding in found] == ["cp1", "cp2"]
+    findings = problems(with_facts("cp1", **OURS), with_facts("cp2", **OURS | {"marker_id": "b"}))
+    assert [finding.node for finding in findings] == ["cp1", "cp2"]
 
 
 KUBELET = LeftoverUnit("kubelet.service", active=True, enabled=True, path="/etc/systemd/system/kubelet.service")
@@ -491,15 +491,15 @@ KUBEADM_SERVER = KUBEADM | {
 
 
 def test_machines_of_a_running_cluster_are_told_with_its_name_and_no_command() -> None:
-    found = problems(
+    findings = problems(
         with_facts("cp1", **KUBEADM_SERVER, serves=SERVED),
         with_facts("cp2", **KUBEADM | {"units": ()}),  # a node of it that is down
         with_facts("wk1", **KUBEADM, serves=SERVED),
     )
-    assert [(each.check, each.node, each.level) for each in found] == [
+    assert [(finding.check, finding.node, finding.level) for finding in findings] == [
         ("machine.free", name, "fail") for name in ("cp1", "cp2", "wk1")
     ]
-    (text,), (hint,) = {each.text for each in found}, {each.hint for each in found}
+    (text,), (hint,) = {finding.text for finding in findings}, {finding.hint for finding in findings}
     assert text == "part of a running cluster: kubeadm v1.36.3, https://10.0.0.99:6443, CA sha256 9e059bdcd85d"
     assert "`" not in hint
     assert "different host" in hint
@@ -519,10 +519,10 @@ def test_machines_of_a_running_cluster_are_told_with_its_name_and_no_command() -
 )
 def test_no_hint_stops_or_moves_what_serves_another_cluster(changes: dict[str, Any], text: str) -> None:
     serves = {"serves": ServedCluster("cpkit", "", "https://10.0.0.99:6443", ""), "units": (KUBELET,)}
-    found = only_problem(with_facts("cp1", **OURS), with_facts("cp2", **OURS), with_facts("cp3", **serves | changes))
-    assert (found.check, found.node, found.level) == ("machine.free", "cp3", "fail")
-    assert text in found.text
-    assert not re.search(r"kill|mv |systemctl|reset", found.hint)
+    finding = only_problem(with_facts("cp1", **OURS), with_facts("cp2", **OURS), with_facts("cp3", **serves | changes))
+    assert (finding.check, finding.node, finding.level) == ("machine.free", "cp3", "fail")
+    assert text in finding.text
+    assert not re.search(r"kill|mv |systemctl|reset", finding.hint)
 
 
 def test_a_running_node_of_this_cluster_is_free_for_it() -> None:
@@ -533,8 +533,8 @@ def test_a_running_node_of_this_cluster_is_free_for_it() -> None:
 def test_an_agent_of_k3s_is_known_by_the_server_it_asks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "env").write_text("K3S_TOKEN='secret'\nK3S_URL='https://k3s.example:6443'\n")
     monkeypatch.setitem(RIVALS, "k3s-agent", ("k3s-is-not-here", str(tmp_path / "env")))
-    found = served_cluster({"k3s-agent"}, set())
-    assert found == {"tool": "k3s-is-not-here", "version": "", "api": "https://k3s.example:6443", "authority": ""}
+    served = served_cluster({"k3s-agent"}, set())
+    assert served == {"tool": "k3s-is-not-here", "version": "", "api": "https://k3s.example:6443", "authority": ""}
 
 
 def test_an_empty_kubelet_directory_is_no_leftover() -> None:
@@ -548,9 +548,9 @@ def test_a_load_balancer_in_use_for_something_else_is_refused() -> None:
 
 
 def test_the_hint_for_old_etcd_data_deletes_nothing() -> None:
-    found = only_problem(with_facts("cp1", etcd_data=("member",)))
-    assert "`mv /var/lib/etcd /var/lib/etcd.old`" in found.hint
-    assert "rm " not in found.hint
+    finding = only_problem(with_facts("cp1", etcd_data=("member",)))
+    assert "`mv /var/lib/etcd /var/lib/etcd.old`" in finding.hint
+    assert "rm " not in finding.hint
 
 
 def test_every_node_probes_exactly_the_ports_it_will_need() -> None:

@@ -176,8 +176,8 @@ def test_the_restored_cluster_counts_and_not_a_node_that_returns_with_old_data()
         name: Answer(MemberStatus(id=name, cluster=cluster, revision=revision), rows)
         for name, (cluster, revision) in revisions.items()
     }
-    found = etcd_facts(answers)
-    assert [name for name, status in found.statuses.items() if status.other_cluster] == ["cp1"]
+    facts = etcd_facts(answers)
+    assert [name for name, status in facts.statuses.items() if status.other_cluster] == ["cp1"]
 
 
 def test_a_member_that_told_its_cluster_and_no_members_serves_no_other_one() -> None:

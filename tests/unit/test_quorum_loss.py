@@ -71,10 +71,10 @@ def only_members(*names: str) -> Edit:
 def test_a_survivor_that_was_restarted_answers_nobody_and_is_one_all_the_same() -> None:
     alone = (waiting("cp1"), unreachable("cp2"), unreachable("cp3"))
     for edits, lost in ((alone, {"cp2", "cp3"}), ((*alone, only_members("cp1")), set[str]())):
-        found = quorum_loss(snapshot_with(*edits))
-        assert ([each.node for each in found.survivors], set(found.silent)) == (["cp1"], lost)
-        refuse_avoidable_loss(found, lost)
-        assert "→ cp1  waiting for quorum" in format_loss(found)
+        loss = quorum_loss(snapshot_with(*edits))
+        assert ([survivor.node for survivor in loss.survivors], set(loss.silent)) == (["cp1"], lost)
+        refuse_avoidable_loss(loss, lost)
+        assert "→ cp1  waiting for quorum" in format_loss(loss)
 
 
 def test_members_that_have_only_just_started_are_not_rebuilt() -> None:
@@ -95,13 +95,13 @@ def test_after_a_move_to_another_network_the_commands_that_take_the_data_along_a
 
 
 def test_quorum_is_lost_with_two_of_three_members() -> None:
-    found = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), unreachable("cp3")))
-    assert [each.node for each in found.survivors] == ["cp1"]
-    assert (set(found.silent), found.missing) == ({"cp2", "cp3"}, 1)
-    refuse_avoidable_loss(found, {"cp2", "cp3"})
+    loss = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), unreachable("cp3")))
+    assert [survivor.node for survivor in loss.survivors] == ["cp1"]
+    assert (set(loss.silent), loss.missing) == ({"cp2", "cp3"}, 1)
+    refuse_avoidable_loss(loss, {"cp2", "cp3"})
     survivor = captured("healthy").etcd.statuses["cp1"]
-    assert f"→ cp1  term {survivor.terms[-1]}, index {survivor.applied}" in format_loss(found)
-    assert "1 healthy" not in found.words
+    assert f"→ cp1  term {survivor.terms[-1]}, index {survivor.applied}" in format_loss(loss)
+    assert "1 healthy" not in loss.words
 
 
 @pytest.mark.parametrize("lost", [set(), {"cp2"}])
@@ -114,24 +114,24 @@ def test_quorum_is_lost_with_two_of_three_members() -> None:
     ],
 )
 def test_a_member_that_may_come_back_is_not_rebuilt_unless_named_as_lost(edit: Edit, hint: str, lost: set[str]) -> None:
-    found = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), edit))
+    loss = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), edit))
     with pytest.raises(Refused, match=r"bring .*cp3 back") as caught:
-        refuse_avoidable_loss(found, lost)
+        refuse_avoidable_loss(loss, lost)
     assert re.search(hint, caught.value.hint)
     assert "--lost cp2,cp3" in caught.value.hint
 
 
 def test_only_members_that_are_down_can_be_lost() -> None:
-    found = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), unreachable("cp3")))
+    loss = quorum_loss(snapshot_with(without_leader("cp1"), unreachable("cp2"), unreachable("cp3")))
     with pytest.raises(UsageError, match="--lost: cp1 "):
-        refuse_avoidable_loss(found, {"cp1", "cp2", "cp3"})
+        refuse_avoidable_loss(loss, {"cp1", "cp2", "cp3"})
 
 
 def test_members_that_cannot_reach_each_other_are_not_rebuilt() -> None:
-    found = quorum_loss(snapshot_with(without_leader("cp1"), without_leader("cp2"), unreachable("cp3")))
-    assert found.missing == 0
+    loss = quorum_loss(snapshot_with(without_leader("cp1"), without_leader("cp2"), unreachable("cp3")))
+    assert loss.missing == 0
     with pytest.raises(Refused, match="they cannot reach each other"):
-        refuse_avoidable_loss(found, {"cp3"})
+        refuse_avoidable_loss(loss, {"cp3"})
 
 
 @pytest.mark.parametrize(
@@ -144,8 +144,8 @@ def test_members_that_cannot_reach_each_other_are_not_rebuilt() -> None:
     ],
 )
 def test_the_most_advanced_survivor_comes_first(one: dict[str, Any], two: dict[str, Any], first: str) -> None:
-    found = quorum_loss(snapshot_with(without_leader("cp1", **one), without_leader("cp2", **two), unreachable("cp3")))
-    assert found.survivors[0].node == first
+    loss = quorum_loss(snapshot_with(without_leader("cp1", **one), without_leader("cp2", **two), unreachable("cp3")))
+    assert loss.survivors[0].node == first
 
 
 def test_a_learner_is_no_survivor() -> None:

@@ -55,8 +55,8 @@ def test_the_plan_warns_of_another_endpoint_and_of_the_old_cluster() -> None:
 def test_the_latest_backup_is_one_of_this_cluster(tmp_path: Path) -> None:
     def put(name: str, of: str) -> None:
         item = make_manifest(cluster=of, name=name)
-        for each, content in item.objects.items():
-            (tmp_path / each).write_bytes(bytes(content.size))
+        for key, content in item.objects.items():
+            (tmp_path / key).write_bytes(bytes(content.size))
         write_manifest(store, item)
 
     old, own = "prod-20310306T070809Z-r42", "lab-20310305T070809Z-r42"

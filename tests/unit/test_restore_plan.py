@@ -186,18 +186,18 @@ REFUSALS: list[tuple[str, dict[str, Any], dict[str, RestoreFacts], tuple[str, st
 def test_each_problem_blocks_the_restore_with_a_hint(
     fields: dict[str, Any], facts: dict[str, RestoreFacts], expected: tuple[str, str, str, str]
 ) -> None:
-    found = find_objections(cluster(), backup(**fields), facts_with(**facts), None)
+    objections = find_objections(cluster(), backup(**fields), facts_with(**facts), None)
     level, check, node, text = expected
-    assert [(each.level, each.check, each.node) for each in found] == [(level, check, node)]
-    assert text in found[0].text
-    assert found[0].blocks
-    assert found[0].hint
+    assert [(objection.level, objection.check, objection.node) for objection in objections] == [(level, check, node)]
+    assert text in objections[0].text
+    assert objections[0].blocks
+    assert objections[0].hint
 
 
 def test_all_problems_are_reported_at_once() -> None:
     facts = {"cp1": node_facts(data_disk=Disk(device=1, free=0)), "cp2": RestoreFacts(error="gone")}
-    found = find_objections(cluster(), backup(etcd="3.7.3"), facts_with(**facts), None)
-    assert {each.check for each in found} == {"restore.etcd", "restore.disk", "restore.reach"}
+    objections = find_objections(cluster(), backup(etcd="3.7.3"), facts_with(**facts), None)
+    assert {objection.check for objection in objections} == {"restore.etcd", "restore.disk", "restore.reach"}
 
 
 @cases(
@@ -220,14 +220,16 @@ def test_a_finished_restore_is_repeated_only_on_request(
 @pytest.mark.parametrize("flag", ["wal-dir", "data-dir"])
 def test_a_wal_or_data_directory_set_by_extra_args_is_refused(flag: str) -> None:
     spec = cluster().spec.model_copy(update={"etcd_extra_args": {flag: "/elsewhere"}})
-    found = find_objections(replace(cluster(), spec=spec), backup(), facts_with(), None)
-    assert [each.text for each in found] == [f"etcd_extra_args sets {flag}; a restore supports only etcd_data_dir"]
+    objections = find_objections(replace(cluster(), spec=spec), backup(), facts_with(), None)
+    assert [objection.text for objection in objections] == [
+        f"etcd_extra_args sets {flag}; a restore supports only etcd_data_dir"
+    ]
 
 
 def test_a_backup_taken_without_quorum_is_only_warned_of() -> None:
     source = replace(manifest().source, quorum=False)
-    found = find_objections(cluster(), backup(source=source), facts_with(), None)
-    assert [(each.level, each.blocks) for each in found] == [("warn", False)]
+    objections = find_objections(cluster(), backup(source=source), facts_with(), None)
+    assert [(objection.level, objection.blocks) for objection in objections] == [("warn", False)]
 
 
 def test_another_patch_version_is_accepted() -> None:
@@ -237,12 +239,14 @@ def test_another_patch_version_is_accepted() -> None:
 def test_disk_space_that_an_interrupted_run_has_used_is_not_required_again() -> None:
     full = {name: at_stage("prepared") for name in NAMES}
     full = {
-        name: replace(each, data_disk=Disk(device=1, free=0), snapshot_disk=Disk(device=1, free=0))
-        for name, each in full.items()
+        name: replace(node, data_disk=Disk(device=1, free=0), snapshot_disk=Disk(device=1, free=0))
+        for name, node in full.items()
     }
     assert find_objections(cluster(), backup(), full, restore_in_progress(full)) == ()
     begun = full | {"cp2": replace(at_stage("begun"), data_disk=Disk(device=1, free=0))}
-    assert [each.node for each in find_objections(cluster(), backup(), begun, restore_in_progress(begun))] == ["cp2"]
+    assert [
+        objection.node for objection in find_objections(cluster(), backup(), begun, restore_in_progress(begun))
+    ] == ["cp2"]
 
 
 def test_a_lost_node_is_left_out_while_the_others_are_a_majority() -> None:
@@ -265,37 +269,37 @@ def test_without_markers_no_restore_is_in_progress() -> None:
 
 @cases("stage", RESTORE_STAGES[:-1])
 def test_an_interrupted_restore_resumes_only_with_the_same_backup(stage: str) -> None:
-    found = restore_in_progress(facts_with(cp2=at_stage(stage), cp1=at_stage(stage), cp3=at_stage(stage)))
-    assert found is not None
-    assert (found.restore, found.backup) == ("id", BACKUP)
-    refuse_other_restore(found, BACKUP, facts_with())
+    restore = restore_in_progress(facts_with(cp2=at_stage(stage), cp1=at_stage(stage), cp3=at_stage(stage)))
+    assert restore is not None
+    assert (restore.restore, restore.backup) == ("id", BACKUP)
+    refuse_other_restore(restore, BACKUP, facts_with())
     with pytest.raises(Refused, match=f"a restore of {BACKUP} is in progress"):
-        refuse_other_restore(found, "lab-20310506T080000Z-r50", facts_with())
+        refuse_other_restore(restore, "lab-20310506T080000Z-r50", facts_with())
 
 
 @cases("stage", ["begun", "prepared", "held", "quiet", "stopped", "switched"])
 def test_a_node_that_has_not_begun_joins_the_restore(stage: str) -> None:
     facts = facts_with(cp2=at_stage(stage))
-    found = restore_in_progress(facts)
-    assert found is not None
-    assert found.stages == {"cp1": "", "cp2": stage, "cp3": ""}
-    refuse_other_restore(found, BACKUP, facts)
+    restore = restore_in_progress(facts)
+    assert restore is not None
+    assert restore.stages == {"cp1": "", "cp2": stage, "cp3": ""}
+    refuse_other_restore(restore, BACKUP, facts)
 
 
 @pytest.mark.parametrize("stage", ["committed", "started", "serving", "done"])
 def test_a_node_that_lost_its_copy_is_refused_once_etcd_may_have_started(stage: str) -> None:
     facts = facts_with(cp1=at_stage("committed"), cp2=at_stage(stage))
-    found = restore_in_progress(facts)
+    restore = restore_in_progress(facts)
     with pytest.raises(Refused, match="this node has lost its copy") as caught:
-        refuse_other_restore(found, BACKUP, facts)
+        refuse_other_restore(restore, BACKUP, facts)
     assert caught.value.node == "cp3"
 
 
 def test_finished_nodes_belong_to_the_unfinished_restore() -> None:
     facts = facts_with(cp1=at_stage("serving"), cp2=at_stage("done"), cp3=at_stage("done"))
-    found = restore_in_progress(facts)
-    assert found is not None
-    refuse_other_restore(found, BACKUP, facts)
+    restore = restore_in_progress(facts)
+    assert restore is not None
+    refuse_other_restore(restore, BACKUP, facts)
 
 
 def test_several_restores_are_never_mixed() -> None:
@@ -305,10 +309,10 @@ def test_several_restores_are_never_mixed() -> None:
 
 def test_a_restore_that_is_being_rolled_back_cannot_continue() -> None:
     facts = facts_with(cp1=at_stage("aborting"), cp2=at_stage("switched"), cp3=at_stage("switched"))
-    found = restore_in_progress(facts)
+    restore = restore_in_progress(facts)
     with pytest.raises(Refused, match="is being rolled back"):
-        refuse_other_restore(found, BACKUP, facts)
-    assert restore_to_abort(found, facts).restore == "id"
+        refuse_other_restore(restore, BACKUP, facts)
+    assert restore_to_abort(restore, facts).restore == "id"
 
 
 @cases("stage", ["begun", "prepared", "held", "quiet", "stopped", "switched"])
@@ -330,15 +334,15 @@ def test_a_restore_can_be_rolled_back_until_etcd_may_have_started(stage: str) ->
 def test_a_rollback_is_refused_when_it_is_too_late_or_unknown(
     facts: dict[str, RestoreFacts], kind: type[CpkitError], message: str
 ) -> None:
-    found = facts_with(**facts)
+    node_facts = facts_with(**facts)
     with pytest.raises(kind, match=message):
-        restore_to_abort(restore_in_progress(found), found)
+        restore_to_abort(restore_in_progress(node_facts), node_facts)
 
 
 def test_a_refused_rollback_names_the_old_data() -> None:
-    found = {name: at_stage("started") for name in NAMES}
+    node_facts = {name: at_stage("started") for name in NAMES}
     with pytest.raises(Refused) as caught:
-        restore_to_abort(restore_in_progress(found), found)
+        restore_to_abort(restore_in_progress(node_facts), node_facts)
     assert "cp1:/var/lib/etcd.before-id, cp2:/var/lib/etcd.before-id and cp3:" in caught.value.hint
 
 
@@ -382,8 +386,11 @@ def test_missing_files_are_accepted_and_different_ones_refused() -> None:
     facts = dict.fromkeys(NAMES, EMPTY)
     facts["cp1"] = replace(EMPTY, digests=dict(EMPTY.digests) | {"/etc/kubernetes/pki/ca.crt": "0" * 64})
     facts["cp2"] = replace(EMPTY, cluster="prod")
-    found = find_objections(cluster(), backup(), facts, None)
-    assert [(each.check, each.node) for each in found] == [("restore.keys", "cp1"), ("restore.cluster", "cp2")]
+    objections = find_objections(cluster(), backup(), facts, None)
+    assert [(objection.check, objection.node) for objection in objections] == [
+        ("restore.keys", "cp1"),
+        ("restore.cluster", "cp2"),
+    ]
 
 
 @cases(
@@ -416,9 +423,9 @@ def test_revisions_only_grow(now: float, reached: list[int]) -> None:
 
 def test_a_resumed_restore_keeps_its_revision() -> None:
     begun = node_facts(marker=RestoreMarker("id", BACKUP, "begun", revision=1_900_000_000_000))
-    found = restore_in_progress(facts_with(cp2=begun))
-    assert found is not None
-    assert found.revision == 1_900_000_000_000
+    restore = restore_in_progress(facts_with(cp2=begun))
+    assert restore is not None
+    assert restore.revision == 1_900_000_000_000
 
 
 @pytest.mark.parametrize(("issuer", "refused"), [("https://new.example", False), ("https://other.example", True)])
@@ -432,15 +439,17 @@ def test_kubeadms_api_servers_are_compared_as_they_run(issuer: str, refused: boo
     running = services.flags(f"kube-apiserver\0{networks}\0--service-account-issuer={issuer}\0{old}".encode())
     snapshot = snapshot_with(lambda raw: host(raw, "cp2").update(flags=running))
     snapshot = replace(snapshot, plan=replace(snapshot.plan, layout="kubeadm", control_plane={"cp2": ""}))
-    found = [*find_objections(adopted, taken, facts_with(), None), *check_kubeadm_servers(taken, snapshot)]
-    assert [each.node for each in found if each.check == "restore.settings"] == (["cp2"] if refused else [])
+    objections = [*find_objections(adopted, taken, facts_with(), None), *check_kubeadm_servers(taken, snapshot)]
+    assert [objection.node for objection in objections if objection.check == "restore.settings"] == (
+        ["cp2"] if refused else []
+    )
 
 
 def test_settings_that_the_data_depends_on_must_match() -> None:
     def found(network: str) -> list[str]:
         unit = f"ExecStart=/x \\\n  --service-cluster-ip-range={network} \\\n  --profiling=false\n".encode()
         files = FILES | {"units/kube-apiserver.service": unit}
-        return [each.text for each in find_objections(cluster(), backup(files), facts_with(), None)]
+        return [objection.text for objection in find_objections(cluster(), backup(files), facts_with(), None)]
 
     assert found("10.96.0.0/12") == []
     assert found("10.7.0.0/16") == [

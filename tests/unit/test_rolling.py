@@ -31,7 +31,7 @@ def five_nodes(raw: Raw) -> None:
         host = {**nodes["cp3"]["host"], "peers": {}}
         nodes[name] = {**nodes["cp3"], "name": name, "address": address, "host": host}
         sans = [address, "127.0.0.1", *plan["extra_sans"], plan["endpoint_host"], plan["service_address"]]
-        nodes[name]["certificates"] = [{**each, "sans": sans} for each in nodes["cp3"]["certificates"]]
+        nodes[name]["certificates"] = [{**certificate, "sans": sans} for certificate in nodes["cp3"]["certificates"]]
         etcd["members"].append({"id": member, "name": name, "peer_urls": [f"https://{address}:2380"]})
         etcd["statuses"][name] = {**etcd["statuses"]["cp3"], "id": member}
         for balancer in ("lb1", "lb2"):

@@ -37,8 +37,8 @@ def test_only_api_versions_that_the_target_lacks_are_named() -> None:
     [((1, 33, 0), True), ((1, 34, 9), False), ((1, 36, 3), False), ((1, 37, 9), False), ((1, 38, 0), True)],
 )
 def test_kubelets_must_be_within_the_skew_of_the_target(kubelet: tuple[int, int, int], *, refused: bool) -> None:
-    found = list(refuse_by_api(ApiFacts({"worker-1": Version(*kubelet), "worker-2": Version(1, 36, 0)}), TO))
-    assert ["worker-1" in each.text for each in found] == [True] * refused
+    refusals = list(refuse_by_api(ApiFacts({"worker-1": Version(*kubelet), "worker-2": Version(1, 36, 0)}), TO))
+    assert ["worker-1" in refusal.text for refusal in refusals] == [True] * refused
 
 
 def webhook(**changes: Any) -> dict[str, Any]:
@@ -74,6 +74,6 @@ def endpoint_slice(*, ready: bool | None = True, name: str = "judge") -> dict[st
 def test_a_webhook_blocks_if_it_must_approve_everything_and_has_no_endpoint(
     changes: dict[str, Any], slices: list[dict[str, Any]], *, blocks: bool
 ) -> None:
-    found = list(blocking_webhooks([webhook(**changes)], ready_services(slices)))
-    assert ["guard/judge" in each for each in found] == [True] * blocks
-    assert [each.rule for each in refuse_by_api(ApiFacts(webhooks=found), TO)] == ["webhooks"] * blocks
+    blocking = list(blocking_webhooks([webhook(**changes)], ready_services(slices)))
+    assert ["guard/judge" in refusal for refusal in blocking] == [True] * blocks
+    assert [refusal.rule for refusal in refuse_by_api(ApiFacts(webhooks=blocking), TO)] == ["webhooks"] * blocks

@@ -19,7 +19,7 @@ def oldest() -> Snapshot:
 
 def test_an_upgrade_over_two_minors_has_a_step_for_each() -> None:
     steps = upgrade_chain(oldest(), upgrade_target(OLD, oldest(), to="1.37"))
-    assert steps == tuple(target(str(ROWS[each].kubernetes), str(ROWS[each].etcd)) for each in ("1.36", "1.37"))
+    assert steps == tuple(target(str(ROWS[series].kubernetes), str(ROWS[series].etcd)) for series in ("1.36", "1.37"))
     assert plan_upgrade(oldest(), steps[0]).refusals == ()
     assert plan_upgrade(cluster_at("1.36.3", "3.6.16"), steps[1]).refusals == ()
 

@@ -34,8 +34,8 @@ def cluster_at(
     snapshot = snapshot_with(*edits) if edits else captured("healthy")
     nodes = dict(snapshot.nodes)
     for name in NODES:
-        found = nodes[name].host
-        if found is None:
+        host = nodes[name].host
+        if host is None:
             continue
         versions = {component: etcd if component == "etcd" else kubernetes for component in COMPONENTS}
         versions |= {
@@ -47,7 +47,7 @@ def cluster_at(
             component: component_at(version, before.split("/")[component == "etcd"])
             for component, version in versions.items()
         }
-        nodes[name] = replace(nodes[name], host=replace(found, components=components))
+        nodes[name] = replace(nodes[name], host=replace(host, components=components))
     leader = snapshot.etcd.statuses[LEADER].id
     statuses = {
         name: status if status.error else replace(status, leader=leader)
@@ -61,8 +61,8 @@ def component_at(version: str, before: str) -> Component:
     return Component(number, number, emulates, emulates, before=before)
 
 
-def rules(found: UpgradePlan) -> set[tuple[str, str]]:
-    return {(refusal.rule, refusal.node) for refusal in found.refusals}
+def rules(plan: UpgradePlan) -> set[tuple[str, str]]:
+    return {(refusal.rule, refusal.node) for refusal in plan.refusals}
 
 
 def target(kubernetes: str, etcd: str = "3.6.16", emulates: str = "", verb: Verb = "Upgrade") -> Target:
@@ -133,22 +133,22 @@ def test_an_etcd_too_old_for_the_minor_is_a_usage_error() -> None:
 
 
 def test_etcd_and_api_servers_are_first_then_controllers_each_with_the_leader_last() -> None:
-    found = plan_upgrade(cluster_at(), NEXT)
-    assert [each.components for each in found.rounds] == [
+    plan = plan_upgrade(cluster_at(), NEXT)
+    assert [step.components for step in plan.rounds] == [
         ("etcd", "kube-apiserver"),
         ("kube-controller-manager", "kube-scheduler"),
     ]
-    assert {each.nodes for each in found.rounds} == {("cp1", "cp3", "cp2")}
-    assert all(each.why for each in found.rounds)
-    assert found.refusals == ()
-    assert not found.begun
+    assert {step.nodes for step in plan.rounds} == {("cp1", "cp3", "cp2")}
+    assert all(step.why for step in plan.rounds)
+    assert plan.refusals == ()
+    assert not plan.begun
 
 
 def test_a_pass_with_nothing_to_do_is_not_in_the_plan() -> None:
-    assert [each.components for each in plan_upgrade(cluster_at(), target("1.36.4")).rounds] == [
+    assert [step.components for step in plan_upgrade(cluster_at(), target("1.36.4")).rounds] == [
         step.components for step in NATIVE.upgrade.groups[1:]
     ]
-    assert [each.components for each in plan_upgrade(cluster_at(), target("1.36.3", "3.7.3")).rounds] == [
+    assert [step.components for step in plan_upgrade(cluster_at(), target("1.36.3", "3.7.3")).rounds] == [
         NATIVE.upgrade.groups[0].components
     ]
     assert plan_upgrade(cluster_at(), target("1.36.3")).rounds == ()
@@ -157,19 +157,21 @@ def test_a_pass_with_nothing_to_do_is_not_in_the_plan() -> None:
 @cases("new", list(product((False, True), repeat=3)))
 def test_an_interrupted_upgrade_resumes_with_the_remaining_nodes(new: tuple[bool, ...]) -> None:
     overrides = {f"{name}_etcd": "3.7.3" for name, done in zip(NODES, new, strict=True) if done}
-    found = plan_upgrade(cluster_at(**overrides), NEXT)
-    assert found.rounds[0].components == (("kube-apiserver",) if all(new) else ("etcd", "kube-apiserver"))
+    plan = plan_upgrade(cluster_at(**overrides), NEXT)
+    assert plan.rounds[0].components == (("kube-apiserver",) if all(new) else ("etcd", "kube-apiserver"))
     overrides |= {name.replace("etcd", "kube_apiserver"): "1.37.2" for name in overrides}
     left = [name for name in ("cp1", "cp3", "cp2") if f"{name}_etcd" not in overrides]
     rounds = plan_upgrade(cluster_at(**overrides), NEXT).rounds
-    assert [list(each.nodes) for each in rounds if "etcd" in each.components] == ([left] if left else [])
-    assert found.begun == (0 < sum(new) < 3)
-    assert found.refusals == ()
+    assert [list(step.nodes) for step in rounds if "etcd" in step.components] == ([left] if left else [])
+    assert plan.begun == (0 < sum(new) < 3)
+    assert plan.refusals == ()
 
 
 def test_the_plan_lists_current_and_target_version_of_each_component() -> None:
-    found = plan_upgrade(cluster_at(cp1_kube_apiserver="1.37.2"), NEXT)
-    versions = {(each.node, each.component): (each.running, each.target, each.done) for each in found.changes}
+    plan = plan_upgrade(cluster_at(cp1_kube_apiserver="1.37.2"), NEXT)
+    versions = {
+        (change.node, change.component): (change.running, change.target, change.done) for change in plan.changes
+    }
     assert len(versions) == 12
     assert versions["cp1", "kube-apiserver"] == ("1.37.2", "1.37.2", True)
     assert versions["cp2", "kube-apiserver"] == ("1.36.3", "1.37.2", False)
@@ -199,18 +201,18 @@ def test_a_node_is_done_when_it_runs_the_version_and_will_after_a_restart(
 
 
 def test_only_chosen_nodes_are_touched_and_controllers_wait_for_all_api_servers() -> None:
-    found = plan_upgrade(cluster_at(), NEXT, only={"cp1"})
-    assert [(each.components, each.nodes) for each in found.rounds] == [(("etcd", "kube-apiserver"), ("cp1",))]
-    assert found.left == ("Upgrade the controllers",)
+    plan = plan_upgrade(cluster_at(), NEXT, only={"cp1"})
+    assert [(step.components, step.nodes) for step in plan.rounds] == [(("etcd", "kube-apiserver"), ("cp1",))]
+    assert plan.left == ("Upgrade the controllers",)
     others_done = cluster_at(cp2_kube_apiserver="1.37.2", cp3_kube_apiserver="1.37.2")
-    found = plan_upgrade(others_done, NEXT, only={"cp1"})
-    assert [each.components for each in found.rounds][-1] == ("kube-controller-manager", "kube-scheduler")
-    assert found.left == ()
+    plan = plan_upgrade(others_done, NEXT, only={"cp1"})
+    assert [step.components for step in plan.rounds][-1] == ("kube-controller-manager", "kube-scheduler")
+    assert plan.left == ()
 
 
 def test_nothing_is_left_to_do_when_all_run_the_target() -> None:
     snapshot = cluster_at("1.37.2", "3.7.3")
-    assert all(pending_nodes(each, snapshot) == () for each in upgrade_passes(snapshot, NEXT))
+    assert all(pending_nodes(change, snapshot) == () for change in upgrade_passes(snapshot, NEXT))
 
 
 def visits(snapshot, wanted, kubelets):
@@ -253,15 +255,15 @@ def test_a_minor_is_not_skipped_by_any_component(component: str) -> None:
 @pytest.mark.parametrize("component", COMPONENTS[1:])
 def test_kubernetes_is_not_downgraded_by_a_minor(component: str) -> None:
     overrides = {f"cp3_{component.replace('-', '_')}": "1.37.2"}
-    found = plan_upgrade(cluster_at(**overrides), target("1.36.3"))
-    assert rules(found) == {("downgrade", "cp3")}
-    assert "--rollback-safe" in found.refusals[0].hint
+    plan = plan_upgrade(cluster_at(**overrides), target("1.36.3"))
+    assert rules(plan) == {("downgrade", "cp3")}
+    assert "--rollback-safe" in plan.refusals[0].hint
 
 
 def test_a_patch_version_may_be_downgraded() -> None:
-    found = plan_upgrade(cluster_at("1.36.5", "3.6.18"), target("1.36.3", "3.6.16"))
-    assert found.refusals == ()
-    assert len(found.rounds) == 3
+    plan = plan_upgrade(cluster_at("1.36.5", "3.6.18"), target("1.36.3", "3.6.16"))
+    assert plan.refusals == ()
+    assert len(plan.rounds) == 3
 
 
 def test_etcd_is_not_downgraded_by_a_minor_and_skips_none() -> None:
@@ -271,9 +273,9 @@ def test_etcd_is_not_downgraded_by_a_minor_and_skips_none() -> None:
 
 @pytest.mark.parametrize(("now", "refused"), [("3.6.10", True), ("3.6.11", False), ("3.6.16", False)])
 def test_etcd_needs_a_recent_patch_before_the_next_minor(now: str, *, refused: bool) -> None:
-    found = plan_upgrade(cluster_at(cp2_etcd=now), NEXT)
-    assert rules(found) == ({("etcd.floor", "cp2")} if refused else set())
-    assert all(f"--etcd-version {version_table().minors['1.36'].etcd}" in refusal.hint for refusal in found.refusals)
+    plan = plan_upgrade(cluster_at(cp2_etcd=now), NEXT)
+    assert rules(plan) == ({("etcd.floor", "cp2")} if refused else set())
+    assert all(f"--etcd-version {version_table().minors['1.36'].etcd}" in refusal.hint for refusal in plan.refusals)
 
 
 def test_an_old_etcd_may_be_upgraded_to_that_patch() -> None:
@@ -281,9 +283,9 @@ def test_an_old_etcd_may_be_upgraded_to_that_patch() -> None:
 
 
 def test_an_unreachable_node_is_unknown_and_blocks_the_upgrade() -> None:
-    found = plan_upgrade(cluster_at("1.36.3", "3.6.16", unreachable("cp3")), NEXT)
-    assert ("known", "cp3") in rules(found)
-    assert all(refusal.unknown for refusal in found.refusals if refusal.rule == "known")
+    plan = plan_upgrade(cluster_at("1.36.3", "3.6.16", unreachable("cp3")), NEXT)
+    assert ("known", "cp3") in rules(plan)
+    assert all(refusal.unknown for refusal in plan.refusals if refusal.rule == "known")
 
 
 def test_no_upgrade_begins_on_an_unhealthy_cluster() -> None:
@@ -297,18 +299,18 @@ def test_settings_that_all_api_servers_share_are_not_changed_by_an_upgrade() -> 
     snapshot = captured("healthy")
     assert not list(refuse_changed_settings(SPEC, snapshot))
     renamed = SPEC.model_copy(update={"cluster_dns_domain": "other.local"})
-    found = list(refuse_changed_settings(renamed, snapshot))
-    assert {(each.rule, each.node) for each in found} == {("fixed", node) for node in NODES}
-    assert "service-account-issuer" in found[0].text
+    refusals = list(refuse_changed_settings(renamed, snapshot))
+    assert {(refusal.rule, refusal.node) for refusal in refusals} == {("fixed", node) for node in NODES}
+    assert "service-account-issuer" in refusals[0].text
 
 
 def test_a_node_that_is_unhealthy_during_an_upgrade_comes_next() -> None:
     def api_unhealthy(raw: dict[str, dict[str, dict[str, object]]]) -> None:
         host(raw, "cp1")["probes"]["readyz"]["status"] = 500
 
-    found = plan_upgrade(cluster_at("1.36.3", "3.7.3", api_unhealthy), NEXT)
-    assert found.rounds[0].nodes[0] == "cp1"
-    assert found.refusals == (), "the upgrade fixes it"
+    plan = plan_upgrade(cluster_at("1.36.3", "3.7.3", api_unhealthy), NEXT)
+    assert plan.rounds[0].nodes[0] == "cp1"
+    assert plan.refusals == (), "the upgrade fixes it"
 
 
 def stopped(node: str, *, selected: str, kept: bool) -> Snapshot:
@@ -319,18 +321,18 @@ def stopped(node: str, *, selected: str, kept: bool) -> Snapshot:
     units = {**facts.host.units, "kube-apiserver": Unit("activating", "auto-restart")}
     probes = {**facts.host.probes, "readyz": Probe(error="Connection refused")}
     components = {**facts.host.components, "kube-apiserver": Component("", selected)}
-    found = replace(facts.host, units=units, probes=probes, components=components, kept_change=kept)
-    return replace(snapshot, nodes={**snapshot.nodes, node: replace(facts, host=found)})
+    host = replace(facts.host, units=units, probes=probes, components=components, kept_change=kept)
+    return replace(snapshot, nodes={**snapshot.nodes, node: replace(facts, host=host)})
 
 
 @cases("kept", [True, False])
 @cases("to", ["1.36.99", "1.36.4", "1.37.2"])
 def test_a_node_with_a_stopped_api_server_comes_first(to: str, *, kept: bool) -> None:
-    found = plan_upgrade(stopped("cp3", selected="1.36.99", kept=kept), target(to))
-    assert found.refusals == ()
-    assert (found.rounds[0].name, found.rounds[0].nodes) == (BRING_BACK.name, ("cp3",))
-    assert found.rounds[1].components[-1] == "kube-apiserver"
-    assert found.rounds[1].nodes[0] == "cp3"
+    plan = plan_upgrade(stopped("cp3", selected="1.36.99", kept=kept), target(to))
+    assert plan.refusals == ()
+    assert (plan.rounds[0].name, plan.rounds[0].nodes) == (BRING_BACK.name, ("cp3",))
+    assert plan.rounds[1].components[-1] == "kube-apiserver"
+    assert plan.rounds[1].nodes[0] == "cp3"
 
 
 def test_an_interrupted_change_is_finished_even_at_the_target_version() -> None:
@@ -338,10 +340,8 @@ def test_an_interrupted_change_is_finished_even_at_the_target_version() -> None:
     facts = snapshot.nodes["cp1"]
     assert facts.host is not None
     host = replace(facts.host, kept_change=True)
-    found = plan_upgrade(
-        replace(snapshot, nodes={**snapshot.nodes, "cp1": replace(facts, host=host)}), target("1.36.3")
-    )
-    assert [(each.name, each.nodes) for each in found.rounds] == [(BRING_BACK.name, ("cp1",))]
+    plan = plan_upgrade(replace(snapshot, nodes={**snapshot.nodes, "cp1": replace(facts, host=host)}), target("1.36.3"))
+    assert [(step.name, step.nodes) for step in plan.rounds] == [(BRING_BACK.name, ("cp1",))]
 
 
 @pytest.mark.parametrize(("old", "new"), [("1.35", "1.36"), ("1.36", "1.37")])
@@ -375,8 +375,6 @@ def test_bootstrap_accepts_machines_where_nothing_has_started() -> None:
     snapshot = cluster_at()
     hosts = {name: facts.host for name, facts in snapshot.control_plane.items()}
     bare = {
-        name: replace(snapshot.nodes[name], host=replace(found, components={}))
-        for name, found in hosts.items()
-        if found
+        name: replace(snapshot.nodes[name], host=replace(host, components={})) for name, host in hosts.items() if host
     }
     require_inventory_versions(replace(snapshot, nodes={**snapshot.nodes, **bare}))

@@ -38,7 +38,7 @@ def emulating(**overrides: str) -> Snapshot:
 def test_a_rollback_safe_upgrade_emulates_the_current_minor_and_keeps_etcd() -> None:
     assert upgrade_target(SPEC, cluster_at(), to="1.37.2", rollback_safe=True) == NEW
     assert upgrade_target(SPEC, cluster_at(), to="1.37.2", etcd="3.7.3", rollback_safe=True).etcd.series == "3.7"
-    assert [each.components[0] for each in plan_upgrade(cluster_at(), NEW).rounds] == [
+    assert [step.components[0] for step in plan_upgrade(cluster_at(), NEW).rounds] == [
         "kube-apiserver",
         "kube-controller-manager",
     ]
@@ -73,11 +73,11 @@ def test_the_next_minor_waits_until_the_previous_is_finalized() -> None:
 )
 def test_a_node_is_done_when_it_emulates_and_will_after_a_restart(now: str, after_restart: str, *, done: bool) -> None:
     snapshot = cluster_at("1.37.2")
-    found = snapshot.nodes["cp1"].host
-    assert found is not None
+    host = snapshot.nodes["cp1"].host
+    assert host is not None
     for component in ("kube-controller-manager", "kube-scheduler"):
-        part = found.components[component]
-        found.components[component] = type(part)(part.running, part.selected, now, after_restart)
+        part = host.components[component]
+        host.components[component] = type(part)(part.running, part.selected, now, after_restart)
     assert group_pass(CONTROLLERS, NEW).done(snapshot, "cp1") is done
 
 
@@ -87,9 +87,9 @@ def test_a_node_is_done_when_it_emulates_and_will_after_a_restart(now: str, afte
 def test_finalizing_keeps_the_versions_and_drops_the_emulation_api_servers_first() -> None:
     final = finalize_target(AFTER, emulating())
     assert (final, final.variables()["cluster_emulated_version"]) == (target("1.37.2", verb="Finalize"), "")
-    found = plan_upgrade(emulating(), final)
-    assert [each.components[0] for each in found.rounds] == ["kube-apiserver", "kube-controller-manager"]
-    assert (found.refusals, found.rounds[0].name) == ((), "Finalize kube-apiserver")
+    plan = plan_upgrade(emulating(), final)
+    assert [step.components[0] for step in plan.rounds] == ["kube-apiserver", "kube-controller-manager"]
+    assert (plan.refusals, plan.rounds[0].name) == ((), "Finalize kube-apiserver")
 
 
 def test_a_finalized_cluster_needs_at_most_its_inventory_changed() -> None:
@@ -110,10 +110,10 @@ def test_an_unfinished_upgrade_cannot_be_finalized() -> None:
 def test_a_rollback_returns_to_the_previous_version_in_reverse_order() -> None:
     rollback = rollback_target(AFTER, emulating())
     assert rollback == target("1.36.3", verb="Roll back")
-    found = plan_upgrade(emulating(), rollback)
-    assert [each.components[0] for each in found.rounds] == ["kube-controller-manager", "kube-apiserver"]
-    assert found.refusals == ()
-    assert all(not pending_nodes(each, cluster_at()) for each in upgrade_passes(cluster_at(), rollback))
+    plan = plan_upgrade(emulating(), rollback)
+    assert [step.components[0] for step in plan.rounds] == ["kube-controller-manager", "kube-apiserver"]
+    assert plan.refusals == ()
+    assert all(not pending_nodes(change, cluster_at()) for change in upgrade_passes(cluster_at(), rollback))
 
 
 @pytest.mark.parametrize("interrupted", [{"cp1_kube_scheduler": "1.36.3"}, {"cp3_kube_apiserver": "1.36.3"}])
@@ -127,14 +127,14 @@ def test_a_finished_rollback_goes_no_further() -> None:
 
 
 def test_a_component_that_no_longer_emulates_cannot_be_rolled_back() -> None:
-    found = plan_upgrade(emulating(cp2_kube_apiserver="1.37.2"), target("1.36.3", verb="Roll back"))
-    assert rules(found) == {("downgrade", "cp2")}
-    assert "cpkit restore etcd" in found.refusals[0].hint
+    plan = plan_upgrade(emulating(cp2_kube_apiserver="1.37.2"), target("1.36.3", verb="Roll back"))
+    assert rules(plan) == {("downgrade", "cp2")}
+    assert "cpkit restore etcd" in plan.refusals[0].hint
 
 
 def test_only_rollback_downgrades_a_minor() -> None:
-    found = plan_upgrade(emulating(), target("1.36.3"))
-    assert {each.hint for each in found.refusals} == {
+    plan = plan_upgrade(emulating(), target("1.36.3"))
+    assert {refusal.hint for refusal in plan.refusals} == {
         "It emulates 1.36, so it can be rolled back: cpkit upgrade rollback"
     }
 
@@ -156,9 +156,9 @@ def test_etcd_is_rolled_back_with_kubernetes_if_its_minor_does_not_fit() -> None
     snapshot = cluster_at(EMULATING, "3.7.3", before="1.36.3/3.6.16")
     rollback = rollback_target(AFTER, snapshot)
     assert rollback == target("1.36.3", "3.6.16", verb="Roll back")
-    found = plan_upgrade(snapshot, rollback)
-    assert [each.components[0] for each in found.rounds][-1] == "etcd"
-    assert found.refusals == ()
+    plan = plan_upgrade(snapshot, rollback)
+    assert [step.components[0] for step in plan.rounds][-1] == "etcd"
+    assert plan.refusals == ()
 
 
 def test_etcd_is_still_rolled_back_after_a_run_was_interrupted() -> None:
@@ -197,7 +197,7 @@ def downgrading(snapshot: Snapshot, to: str) -> Snapshot:
 def test_health_warns_of_an_upgrade_that_is_not_finalized() -> None:
     def findings(snapshot: Snapshot, wanted: str) -> list[tuple[str, str]]:
         planned = replace(snapshot, plan=replace(snapshot.plan, emulates=wanted))
-        return [(each.level, each.text) for each in judge(planned, ["api.emulation"])]
+        return [(finding.level, finding.text) for finding in judge(planned, ["api.emulation"])]
 
     assert findings(cluster_at(), "") == [("ok", "no component emulates an older version")]
     ((level, text),) = findings(emulating(), "1.36")
