@@ -60,7 +60,7 @@ def measure(
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)  # so that the lab is still deleted
     results, cluster = replace(results, machine=describe_machine()), None
-    with own_lab() as lab, tempfile.TemporaryDirectory() as folder:
+    with own_lab() as lab, tempfile.TemporaryDirectory() as directory:
         for name in names:
             print(f"{name} …", file=sys.stderr)
             rows: list[Row] = []
@@ -68,11 +68,11 @@ def measure(
             try:
                 if name in OWN_LABS:
                     down(lab.name, lambda _: None)
-                    measurements = {**OWN_LABS, "commands": commands}[name](Path(folder))
+                    measurements = {**OWN_LABS, "commands": commands}[name](Path(directory))
                 else:
                     if cluster is None:
                         fresh_machines(lab.name)
-                        cluster = bootstrap(lab, Path(folder))
+                        cluster = bootstrap(lab, Path(directory))
                     cluster.wait_until_healthy()
                     measurements = ONE_CLUSTER[name](cluster)
                 settle()

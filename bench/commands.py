@@ -103,7 +103,7 @@ COMMANDS: Mapping[str, tuple[Callable[[Side], Iterator[Row]], float]] = {
 }
 
 
-def measure_commands(folder: Path, against: str = "", names: Collection[str] = COMMANDS) -> Iterator[Row]:
+def measure_commands(directory: Path, against: str = "", names: Collection[str] = COMMANDS) -> Iterator[Row]:
     """Takes one cluster through the everyday commands, ending with an upgrade of Kubernetes and etcd.
 
     Clients query the API and a Service during the reconfiguration and the upgrade. A baseline is an earlier commit,
@@ -111,8 +111,8 @@ def measure_commands(folder: Path, against: str = "", names: Collection[str] = C
     """
     earlier = install_commit(against) if against else None
     compileall.compile_dir(ROOT / "cpkit", quiet=1)
-    ours, failures = _measure_side("working tree", Path(sys.executable), folder, names)
-    theirs, earlier_failures = _measure_side(against, earlier, folder, names) if earlier else ({}, [])
+    ours, failures = _measure_side("working tree", Path(sys.executable), directory, names)
+    theirs, earlier_failures = _measure_side(against, earlier, directory, names) if earlier else ({}, [])
     for name, rows in ours.items():
         yield from compare(rows, theirs.get(name, []), against, COMMANDS[name][1])
     if failures or earlier_failures:
@@ -129,7 +129,7 @@ def compare(rows: list[Row], baselines: list[Row], commit: str, target: float) -
 
 
 def _measure_side(
-    title: str, python: Path, folder: Path, names: Collection[str]
+    title: str, python: Path, directory: Path, names: Collection[str]
 ) -> tuple[dict[str, list[Row]], list[str]]:
     """Run the commands in a new lab, and return their rows and their failures.
 
@@ -143,7 +143,7 @@ def _measure_side(
         binaries = fetch_binaries(load_inventory(lab.inventory), TextView())
         for binary in (*binaries.values(), *ensure(NEXT_MINOR.kubernetes, NEXT_MINOR.etcd).values()):
             binary.path.read_bytes()  # into the page cache, or the second side would have an advantage
-        side = Side(python, Cluster(lab, folder / f"{lab.name}.conf"))
+        side = Side(python, Cluster(lab, directory / f"{lab.name}.conf"))
         for name in dict.fromkeys(["bootstrap", *(name for name in COMMANDS if name in names)]):
             try:
                 if rows:

@@ -89,7 +89,7 @@ def measure_bootstrap(cluster: Cluster) -> Iterator[Row]:
     cluster.wait_until_healthy()
 
 
-def measure_kubeadm(folder: Path) -> Iterator[Row]:
+def measure_kubeadm(directory: Path) -> Iterator[Row]:
     """Compares cpkit with kubeadm on a cluster with three control-plane nodes, one worker, and one load balancer.
 
     For kubeadm, the bootstrap time covers `init` and `join` until the nodes and DNS are ready, on hosts that already
@@ -99,7 +99,7 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
     """
     sizes, newest = Sizes(control_plane=3, balancers=1, workers=1), [*version_table().minors.values()][-1]
     ensure(newest.kubernetes, newest.etcd)  # downloads are not timed
-    kubeconfig = folder / "peer.conf"
+    kubeconfig = directory / "peer.conf"
 
     def under_load(change: Callable[..., object], *arguments: object) -> Load:
         with load(kubeconfig, per_kind=1, pace=0.2) as api:
@@ -128,18 +128,18 @@ def measure_kubeadm(folder: Path) -> Iterator[Row]:
             yield Row("longest gap between responses", ours.longest_gap, peer="kubeadm", peer_value=peer.longest_gap)
 
 
-def measure_runtime(folder: Path) -> Iterator[Row]:
+def measure_runtime(directory: Path) -> Iterator[Row]:
     """Migrates a cluster created by release 908d81f to cpkit's containerd, while clients query the API and a Service.
 
     The cluster has three control-plane nodes, one worker, and one load balancer. The run also applies every other
     change since that release. The build times matter only without access to the release sites. Builds start with an
     empty compiler cache and with their Go modules already downloaded.
     """
-    earlier, table = install("908d81f", folder / "908d81f"), version_table()
+    earlier, table = install("908d81f", directory / "908d81f"), version_table()
     with own_lab() as lab:
         fresh_machines(lab.name, Sizes(control_plane=3, balancers=1, workers=1))
         as_it_wrote_it(lab)
-        cluster = Cluster(lab, folder / "earlier.conf", "")
+        cluster = Cluster(lab, directory / "earlier.conf", "")
         fetch_binaries(load_inventory(lab.inventory), TextView())  # downloads are not timed
         began = time.monotonic()
         earlier("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", str(cluster.kubeconfig))
@@ -157,9 +157,9 @@ def measure_runtime(folder: Path) -> Iterator[Row]:
         yield Row("restarted containers", sum(after.get(pod, n) - n for pod, n in before.items()), "", bound=0)
         yield Row("replaced Pods behind the Service", len(pods.keys() - cluster.pods().keys()), "", bound=0)
         yield from failed_requests(api, service)
-    with patch.dict(os.environ, GOCACHE=str(folder / "compiled")):
+    with patch.dict(os.environ, GOCACHE=str(directory / "compiled")):
         for target in runtime_targets(table.meant()):
-            staging = folder / target.product.name / "staging"
+            staging = directory / target.product.name / "staging"
             staging.mkdir(parents=True)
             began = time.monotonic()
             build(target, staging, staging.parent, Cache.default().root / "tools", Silent())
@@ -217,8 +217,8 @@ def measure_backup(cluster: Cluster) -> Iterator[Row]:
 
     Those tools only write files on one node. They do not encrypt the data, read it back, or start any service.
     """
-    name, folder = cluster.lab.name, cluster.kubeconfig.parent
-    key, store = str(folder / "backup.key"), ("--store", str(folder / "backups"))
+    name, directory = cluster.lab.name, cluster.kubeconfig.parent
+    key, store = str(directory / "backup.key"), ("--store", str(directory / "backups"))
     recipient = cpkit("backup", "key", key)[1].strip()
     fill_database(cluster)
     ours, theirs = [], []
@@ -239,16 +239,16 @@ def measure_backup(cluster: Cluster) -> Iterator[Row]:
     yield Row("`cpkit restore etcd`, until the cluster is healthy", cpkit(*words)[0], peer=peer, peer_value=value)
 
 
-def measure_size(folder: Path) -> Iterator[Row]:
+def measure_size(directory: Path) -> Iterator[Row]:
     """Compares a 2 GB database with a 200 MB database on a single-node cluster.
 
     Time is expected to grow with the database size, while memory use stays constant.
     """
-    key, store = str(folder / "size.key"), ("--store", str(folder / "sizes"))
+    key, store = str(directory / "size.key"), ("--store", str(directory / "sizes"))
     recipient = cpkit("backup", "key", key)[1].strip()
     with own_lab() as lab:
         fresh_machines(lab.name, Sizes(control_plane=1, balancers=0, workers=0))
-        alone = bootstrap(lab, folder)
+        alone = bootstrap(lab, directory)
         commands = {
             "`cpkit backup etcd`": ("backup", "etcd", "-i", lab.name, "--recipient", recipient),
             "`cpkit backup verify`": ("backup", "verify", "latest", "--identity", key),
@@ -272,7 +272,7 @@ def measure_size(folder: Path) -> Iterator[Row]:
         )
 
 
-def measure_machines(folder: Path) -> Iterator[Row]:
+def measure_machines(directory: Path) -> Iterator[Row]:
     """Compares a cluster of 60 hosts with a cluster of 7 hosts, which is 8.57 times smaller.
 
     All hosts share the CPU with cpkit, so the elapsed time includes their work. The CPU time includes Ansible, but not
@@ -282,7 +282,7 @@ def measure_machines(folder: Path) -> Iterator[Row]:
     for sizes in (SIZES, replace(SIZES, workers=MACHINES - 5)):
         with own_lab() as lab:
             fresh_machines(lab.name, sizes)
-            path = str(folder / f"{lab.name}.conf")
+            path = str(directory / f"{lab.name}.conf")
             commands = {
                 "`cpkit bootstrap`": ("bootstrap", "-i", lab.name, "--yes", "--kubeconfig", path),
                 "`cpkit health`": ("health", "-i", lab.name),

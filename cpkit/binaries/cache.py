@@ -61,19 +61,19 @@ class Target:
     arch: str
 
     @property
-    def folder(self) -> str:
+    def subdirectory(self) -> str:
         return f"{self.product.name}/v{self.version}"
 
     @property
     def key(self) -> str:
-        return f"{self.folder.replace('/', '-')}-linux-{self.arch}"
+        return f"{self.subdirectory.replace('/', '-')}-linux-{self.arch}"
 
     @property
     def release_dir(self) -> str:
         """The directory that holds the target's binaries on a mirror or in a bundle."""
         if self.product is KUBERNETES:
             return f"release/v{self.version}/bin/linux/{self.arch}"
-        return f"{self.folder}/linux/{self.arch}"
+        return f"{self.subdirectory}/linux/{self.arch}"
 
     def __str__(self) -> str:
         return f"{self.product.title} {self.version} (linux/{self.arch})"
@@ -88,7 +88,7 @@ class OwnImage(Target):
     """An image that the user listed. The product's title is the image reference, which includes the version."""
 
     @property
-    def folder(self) -> str:
+    def subdirectory(self) -> str:
         return f"{OWN_IMAGES}/{self.product.title.translate(_IN_FILES)}"
 
     def __str__(self) -> str:
@@ -188,7 +188,7 @@ class Cache:
         return cls(cache_dir() / "artifacts")
 
     def directory(self, target: Target) -> Path:
-        return self.root / target.folder / f"linux-{target.arch}"
+        return self.root / target.subdirectory / f"linux-{target.arch}"
 
     def workspace(self, target: Target) -> Path:
         """Return the directory for partial downloads and build logs, kept until a fetch succeeds. Hold the lock."""

@@ -16,8 +16,8 @@ def test_a_member_that_was_put_back_is_told_by_its_log(tmp_path: Path) -> None:
         for name in ("cp1", "cp2", "cp3"):
             local.add_peer(name)
         members = {name: local.start(name) for name in local.peers}
-        for each in members.values():
-            wait_for_quorum(each)
+        for process in members.values():
+            wait_for_quorum(process)
         with members["cp1"].client(timeout=20) as client:
             leader = client.status().leader
         with members["cp3"].client(timeout=20) as client:

@@ -29,7 +29,7 @@ class Plan:
         """Create the directories, stage each file next to its target, and then rename all of them into place."""
         for entry in self.directories:
             path = Path(str(entry["path"]))
-            make_folder(path)
+            make_directory(path)
             _set_owner(path, entry)
         staged: list[tuple[Path, Path]] = []
         try:
@@ -45,8 +45,8 @@ class Plan:
         for entry in self.files:
             if entry.get("absent"):
                 Path(str(entry["path"])).unlink()
-        for folder in {Path(str(entry["path"])).parent for entry in self.files}:
-            sync(folder)
+        for directory in {Path(str(entry["path"])).parent for entry in self.files}:
+            sync(directory)
 
 
 class Checksums:
@@ -76,10 +76,10 @@ class Checksums:
         return [status.st_ino, status.st_size, status.st_mtime_ns]
 
 
-def make_folder(path: Path, mode: int = 0o755) -> None:
+def make_directory(path: Path, mode: int = 0o755) -> None:
     """Create a directory and its parents, ignoring root's umask, because services run as their own users."""
     if not path.is_dir():
-        make_folder(path.parent)
+        make_directory(path.parent)
         path.mkdir(mode=mode, exist_ok=True)
         path.chmod(mode)
 
@@ -116,15 +116,15 @@ def replace_link(path: Path, target: str) -> None:
     rename_synced(_stage_link(path, target), path)
 
 
-def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
+def keep(paths: list[str], directory: str, *, absent: bool = False) -> None:
     """Copy files into a root-only directory, unless it has a copy already. With `absent`, also record new files."""
     for path in paths:
-        source, target = Path(path), Path(folder) / path.lstrip("/")
+        source, target = Path(path), Path(directory) / path.lstrip("/")
         mark, new = target.with_name(f"{target.name}{ABSENT}"), not os.path.lexists(source)
         if os.path.lexists(target) or mark.exists() or (new and not absent):
             continue
-        make_folder(Path(folder), 0o700)
-        make_folder(target.parent)
+        make_directory(Path(directory), 0o700)
+        make_directory(target.parent)
         if new:
             write_file(mark, "")
         elif source.is_symlink():
@@ -139,16 +139,16 @@ def keep(paths: list[str], folder: str, *, absent: bool = False) -> None:
             rename_synced(temporary, target)
 
 
-def kept(folder: str) -> list[dict[str, object]]:
+def kept(directory: str) -> list[dict[str, object]]:
     """Return the kept files as entries that restore them."""
-    root = Path(folder)
+    root = Path(directory)
     paths = sorted(path for path in root.rglob("*") if path.is_symlink() or path.is_file())
     return [_entry(path, f"/{path.relative_to(root)}") for path in paths if not path.name.startswith(STAGED)]
 
 
-def remove_kept(folder: str) -> None:
+def remove_kept(directory: str) -> None:
     """Remove the kept files atomically, so that a rollback never restores only some of them."""
-    root = Path(folder)
+    root = Path(directory)
     removed = root.with_name(f".{root.name}.removed")
     shutil.rmtree(removed, ignore_errors=True)
     root.rename(removed)
@@ -186,7 +186,7 @@ def _entry(path: Path, original: str) -> dict[str, object]:
 
 def _stage(entry: dict[str, object], owner: tuple[int, int] | None = None) -> Path:
     path = Path(str(entry["path"]))
-    make_folder(path.parent)
+    make_directory(path.parent)
     if "link" in entry:
         return _stage_link(path, str(entry["link"]))
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f"{STAGED}{path.name}.")  # 0600 and O_EXCL

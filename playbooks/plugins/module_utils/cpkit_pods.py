@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from ansible.module_utils.cpkit_files import make_folder, sync
+from ansible.module_utils.cpkit_files import make_directory, sync
 
 MANIFESTS = Path("/etc/kubernetes/manifests")
 HELD = Path("/etc/kubernetes/held-by-cpkit")  # the kubelet does not watch this directory
@@ -57,7 +57,7 @@ def running(name: str) -> bool:
 
 def hold(names: tuple[str, ...]) -> bool:
     """Move manifests aside, so that the kubelet does not start them even after a reboot. Return whether any moved."""
-    make_folder(HELD, 0o700)
+    make_directory(HELD, 0o700)
     return _move(names, MANIFESTS, HELD)
 
 

@@ -51,7 +51,7 @@ import shutil
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_files import Checksums, make_folder, rename_synced, replace_link
+from ansible.module_utils.cpkit_files import Checksums, make_directory, rename_synced, replace_link
 
 
 class Binaries:
@@ -78,8 +78,8 @@ class Binaries:
     def closed(self, entry: dict[str, object]) -> set[Path]:
         """Return a binary's parent directories that other users cannot enter. Earlier releases applied root's umask."""
         version = self.path(entry).parent
-        folders = {self.root, version.parent, version}
-        return {folder for folder in folders if folder.is_dir() and folder.stat().st_mode & 0o755 != 0o755}
+        directories = {self.root, version.parent, version}
+        return {path for path in directories if path.is_dir() and path.stat().st_mode & 0o755 != 0o755}
 
     def staged(self, entry: dict[str, object]) -> Path:
         return self.staging / str(entry["sha256"])
@@ -89,7 +89,7 @@ class Binaries:
         pending = {self.staged(entry): entry for entry in lacking if not has_size(self.staged(entry), entry)}
         if not pending:
             return {}
-        make_folder(self.staging, 0o700)
+        make_directory(self.staging, 0o700)
         complete = {*map(self.staged, lacking)} - {*pending}
         for path in {*self.staging.iterdir()} - complete:  # left by an interrupted transfer
             path.unlink()
@@ -116,7 +116,7 @@ class Binaries:
             path.chmod(0o755)
         for entry in lacking:
             target, link = self.path(entry), self.staging / "link"
-            make_folder(target.parent)
+            make_directory(target.parent)
             link.unlink(missing_ok=True)
             os.link(self.staged(entry), link)
             rename_synced(link, target)
@@ -160,14 +160,14 @@ def main() -> None:
     links = {node.root / name / "current": versions[name] for name in chosen if name in versions}
     select = {link: to for link, to in links.items() if not (link.is_symlink() and str(link.readlink()) == to)}
     lacking = [entry for entry in wanted["binaries"] if not node.has(entry)]
-    closed = sorted({folder for entry in wanted["binaries"] for folder in node.closed(entry)})
+    closed = sorted({directory for entry in wanted["binaries"] for directory in node.closed(entry)})
     paths = [*map(str, closed), *map(str, map(node.path, lacking)), *map(str, select)]
     if not module.check_mode:
         try:
             if missing := node.stage(lacking, Path(wanted["node_cache"])):
                 module.exit_json(changed=False, missing=missing)
-            for folder in closed:
-                folder.chmod(0o755)
+            for directory in closed:
+                directory.chmod(0o755)
             node.install(lacking)
             for link, version in select.items():
                 replace_link(link, version)

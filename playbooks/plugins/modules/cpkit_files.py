@@ -104,7 +104,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_files import Plan, keep, make_folder
+from ansible.module_utils.cpkit_files import Plan, keep, make_directory
 from ansible.module_utils.cpkit_units import (
     UNITS,
     UnitFailed,
@@ -163,7 +163,7 @@ class Service:
             keep([str(entry["path"]) for entry in plan.files], options["keep"], absent=bool(unit))
         starting = plan.paths and not self.change and unit and is_alive(properties(unit))
         if self.change == "restart" or self.watched or starting:
-            make_folder(pending(unit).parent)
+            make_directory(pending(unit).parent)
             pending(unit).touch()
         if not self.watched:
             plan.apply()

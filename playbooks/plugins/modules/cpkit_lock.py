@@ -79,7 +79,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.cpkit_facts import gather
-from ansible.module_utils.cpkit_files import make_folder
+from ansible.module_utils.cpkit_files import make_directory
 
 LOCK = Path("/run/cpkit/lock.json")
 CLUSTER = Path("/etc/cpkit/cluster.json")
@@ -99,7 +99,7 @@ def read(path: Path) -> dict[str, object] | None:
 
 def take(owner: str) -> str:
     """Acquire the lock, or return why that is impossible."""
-    make_folder(LOCK.parent)
+    make_directory(LOCK.parent)
     for _ in range(2):
         if create({"owner": owner, "since": int(time.time())}):
             return ""

@@ -99,7 +99,7 @@ from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils import cpkit_pods
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_files import is_mount, make_folder, sync, write_file
+from ansible.module_utils.cpkit_files import is_mount, make_directory, sync, write_file
 from ansible.module_utils.cpkit_units import (
     CHECK,
     COMMAND,
@@ -139,7 +139,7 @@ class RestoreFailed(Exception):
 @contextmanager
 def exclusive(path: Path) -> Iterator[None]:
     """Hold a file lock, because a module from an interrupted run may still be running on this node."""
-    make_folder(path.parent, 0o700)
+    make_directory(path.parent, 0o700)
     path.parent.chmod(0o700)  # any user who can open the lock can hold it, and earlier releases allowed that
     with path.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

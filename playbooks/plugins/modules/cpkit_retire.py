@@ -44,7 +44,7 @@ from glob import glob
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.cpkit_files import is_mount, make_folder, sync
+from ansible.module_utils.cpkit_files import is_mount, make_directory, sync
 from ansible.module_utils.cpkit_units import UnitFailed, properties, systemctl
 
 UNFINISHED = "unfinished"
@@ -57,37 +57,37 @@ class Aside:
         self.mark = root / UNFINISHED
         begun = self.mark.readlink() if self.mark.is_symlink() else Path()
         self.begun = self.mark.is_symlink()
-        self.folder = begun if self.begun else root / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        self.directory = begun if self.begun else root / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
 
     def begin(self) -> None:
         """Create the directory, and mark it as unfinished."""
-        make_folder(self.folder, 0o700)
+        make_directory(self.directory, 0o700)
         if not self.begun:
-            self.mark.symlink_to(self.folder)
+            self.mark.symlink_to(self.directory)
         sync(self.mark.parent)
 
     def take(self, path: Path) -> None:
         """Move a file or directory aside. For a mount point, move only its contents."""
         if is_mount(path):
-            self.beside(path, path / f".aside-{self.folder.name}", [*filter(_content, path.iterdir())])
+            self.beside(path, path / f".aside-{self.directory.name}", [*filter(_content, path.iterdir())])
             return
-        target = self.folder / path.relative_to("/")
-        make_folder(target.parent, 0o700)
+        target = self.directory / path.relative_to("/")
+        make_directory(target.parent, 0o700)
         try:
             path.rename(target)
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
-            self.beside(path, path.with_name(f".{path.name}.aside-{self.folder.name}"), [path])
+            self.beside(path, path.with_name(f".{path.name}.aside-{self.directory.name}"), [path])
         sync(path.parent)
 
     def beside(self, path: Path, place: Path, paths: list[Path]) -> None:
         """Move files within their own file system, and link to them from the dated directory."""
-        link = self.folder / path.relative_to("/")
-        make_folder(link.parent, 0o700)
+        link = self.directory / path.relative_to("/")
+        make_directory(link.parent, 0o700)
         if not link.is_symlink():
             link.symlink_to(place)
-        make_folder(place, 0o700)
+        make_directory(place, 0o700)
         for source in paths:
             source.rename(place / source.name)
         sync(place)
@@ -134,14 +134,14 @@ def main() -> None:
     matches = [path for pattern in wanted["paths"] for path in sorted(glob(pattern))]  # noqa: PTH207
     paths = [path for path in matches if exists(Path(path))]
     aside = Aside(Path(wanted["root"]))
-    folder = str(aside.folder) if paths or aside.begun else ""
-    result = {"changed": bool(units or paths or aside.begun), "folder": folder, "paths": paths}
+    directory = str(aside.directory) if paths or aside.begun else ""
+    result = {"changed": bool(units or paths or aside.begun), "folder": directory, "paths": paths}
     if module.check_mode:
         module.exit_json(**result)
     try:
         for unit in units:
             stop(unit)
-        if folder:
+        if directory:
             aside.begin()
             for path in paths:
                 aside.take(Path(path))

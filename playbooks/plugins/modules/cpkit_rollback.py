@@ -55,17 +55,17 @@ def main() -> None:
         },
         supports_check_mode=True,
     )
-    folder, restoring = module.params["path"], module.params["state"] == "restored"
-    exists = Path(folder).is_dir()
+    directory, restoring = module.params["path"], module.params["state"] == "restored"
+    exists = Path(directory).is_dir()
     plan = Plan(
-        [entry for entry in kept(folder) if entry["path"] not in module.params["skip"]] if restoring else [], []
+        [entry for entry in kept(directory) if entry["path"] not in module.params["skip"]] if restoring else [], []
     )
     if exists and not module.check_mode:
         plan.apply()
         if restoring:
             units = [f"{unit.removesuffix('.service')}.service" for unit in module.params["restart"]]
             _restart(module, [unit for unit in units if plan.paths or not is_settled(unit)])
-        remove_kept(folder)  # last, so that an interrupted rollback can be repeated
+        remove_kept(directory)  # last, so that an interrupted rollback can be repeated
     module.exit_json(changed=exists, paths=plan.paths)
 
 

@@ -41,7 +41,7 @@
 
 - name: Find the installed binaries
   ansible.builtin.find:
-    paths: "{{ kubeadm__folders }}"
+    paths: "{{ kubeadm__directories }}"
     patterns: "{{ kubeadm__programs }}"
     file_type: any
   register: kubeadm__found

@@ -8,7 +8,7 @@ kubeadm__form: >-
 kubeadm__dnf: [dnf, install, --assumeyes, "--setopt=disable_excludes=all,*"]
 kubeadm__rpms: "{{ kubeadm__programs | product(['-' ~ cluster__kubernetes]) | map('join') }}"
 kubeadm__packages: "{{ kubeadm__programs | product(['=' ~ cluster__kubernetes ~ '-*']) | map('join') }}"
-kubeadm__folders: [/usr/bin, /usr/local/bin]
+kubeadm__directories: [/usr/bin, /usr/local/bin]
 kubeadm__static_pods: >-
   {{ ((kubeadm__pods.stdout | from_json)['items'] or [] if kubeadm__pods.rc == 0 else [])
      | selectattr('metadata.labels.tier', 'defined') | selectattr('metadata.labels.tier', 'eq', 'control-plane')
