@@ -252,11 +252,9 @@ def _format_headline(plan: UpgradePlan) -> str:
     elif not plan.todo:
         state = "nothing to do"
     elif plan.target.verb == "Finalize":
-        state = "finalizes the upgrade; after that, only restoring a backup can undo it"
+        state = "ready to finalize, which only restoring a backup can undo"
     else:
         what = "rollback" if plan.target.back else "upgrade"
-        state = (
-            f"resumes an interrupted {what}" if plan.begun else f"ready to {'roll back' if plan.target.back else what}"
-        )
+        state = f"ready to resume the {what}" if plan.begun else f"ready to {'roll back' if plan.target.back else what}"
     blocked = ", with drains blocked by PodDisruptionBudgets" if plan.budgets and not plan.refusals else ""
     return f"{plan.cluster}: {state}{blocked} (target: {(plan.target, *plan.then)[-1]})"
