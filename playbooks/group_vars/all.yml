@@ -57,8 +57,8 @@ cluster__service_address: "{{ lookup('cpkit', 'address', network=cluster_service
 cluster__dns_address: "{{ lookup('cpkit', 'address', network=cluster_service_cidr, number=10) }}"
 cluster__emulation: "{{ {'emulated-version': cluster_emulated_version} if cluster_emulated_version else {} }}"
 cluster__gates: >-
-  {{ cluster_feature_gates | dictsort | map('join', '=') | map('replace', '=True', '=true') | map('replace', '=False', '=false')
-     | join(',') }}
+  {{ {'feature-gates': cluster_feature_gates | dictsort | map('join', '=') | map('replace', '=True', '=true')
+                       | map('replace', '=False', '=false') | join(',')} if cluster_feature_gates else {} }}
 
 # How roles install a service: whether to start it, what to do if a running unit's files would change, and where to keep
 # replaced files. The rollout role sets the last two.

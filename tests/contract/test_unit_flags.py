@@ -35,7 +35,7 @@ VARIABLES = {
     "cluster__emulation": {},
     "cluster__endpoint_host": "192.0.2.100",
     "cluster__members": ["localhost"],
-    "cluster_feature_gates": {},
+    "cluster__gates": {},
     "cluster_dns_domain": "cluster.local",
     "cluster_pod_cidr": "10.244.0.0/16",
     "cluster_service_cidr": "10.96.0.0/12",

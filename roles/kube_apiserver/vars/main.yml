@@ -59,11 +59,4 @@ kube_apiserver__args:
     {{ ['TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256', 'TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256',
         'TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384', 'TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384',
         'TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256', 'TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256'] | join(',') }}
-kube_apiserver__gates: >-
-  {{ {'feature-gates': cluster__gates} if cluster_feature_gates else {} }}
-kube_apiserver__flags: "{{ kube_apiserver__args | combine(cluster__emulation, kube_apiserver__gates, kube_apiserver_extra_args) }}"
-# New tokens use the first issuer.
-kube_apiserver__tokens:
-  service-account-issuer: "{{ [kube_apiserver__flags['service-account-issuer']] + kube_apiserver_earlier_issuers }}"
-  service-account-key-file: >-
-    {{ [kube_apiserver__flags['service-account-key-file']] + ([kube_apiserver__earlier_keys] if kube_apiserver_earlier_keys else []) }}
+kube_apiserver__flags: "{{ kube_apiserver__args | combine(cluster__emulation, cluster__gates, kube_apiserver_extra_args) }}"

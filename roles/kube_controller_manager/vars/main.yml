@@ -23,5 +23,3 @@ kube_controller_manager__args:
   tls-min-version: VersionTLS12
   tls-private-key-file: "{{ kube_controller_manager__pki }}/controller-manager.key"
   use-service-account-credentials: "true"
-kube_controller_manager__gates: >-
-  {{ {'feature-gates': cluster__gates} if cluster_feature_gates else {} }}

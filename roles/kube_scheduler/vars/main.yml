@@ -11,5 +11,3 @@ kube_scheduler__args:
   tls-cert-file: /etc/kubernetes/pki/scheduler.crt
   tls-min-version: VersionTLS12
   tls-private-key-file: /etc/kubernetes/pki/scheduler.key
-kube_scheduler__gates: >-
-  {{ {'feature-gates': cluster__gates} if cluster_feature_gates else {} }}
