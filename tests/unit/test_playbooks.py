@@ -1,5 +1,6 @@
 """Every playbook checks which cluster a machine belongs to, and locks the cluster, before it changes anything."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -57,3 +58,12 @@ def test_a_variable_is_checked_for_every_machine_that_its_role_changes(playbook:
         for role in {step.partition("/")[0] for step in steps(play)}:
             for name in (name for name in names if name.startswith(f"{role}_")):
                 assert groups(play) <= set(section_of(name).hosts), f"add the hosts to SECTIONS[{role!r}] in spec.py"
+
+
+def test_every_batched_task_is_in_one_batch():
+    roles = ansible_root() / "roles"
+    collect, *batches = YAML(typ="safe").load(roles / "node_components/tasks/main.yml")
+    names = [task["ansible.builtin.import_role"]["name"] for task in collect["block"]]
+    tasks = [task for name in names for task in YAML(typ="safe").load(roles / name / "tasks/main.yml")]
+    listed = [name for task in batches for name in re.findall(r"\w+__\w+", task["cpkit_files"]["batch"])]
+    assert sorted(listed) == sorted(task.get("register", task["name"]) for task in tasks if "cpkit_files" in task)
