@@ -309,7 +309,7 @@ def _open(hop: Hop, timeout: float) -> None:
             return
         if not (pause and DROPPED.search(log)) or NOT_PASSED_ON.search(log) or LOCKED_OUT in log:
             break
-        time.sleep(random.uniform(pause / 2, pause))  # noqa: S311 - no secret
+        time.sleep(random.uniform(pause / 2, pause))  # noqa: S311 - jitter, not cryptography
     raise _refusal(hop, log)
 
 

@@ -90,7 +90,7 @@ class Store:
         with self.open(name) as file:
             data = file.read(limit + 1)
         if len(data) > limit:
-            raise DamagedBackup(f"{name} is larger than {limit >> 20} MiB, so cpkit did not write it")
+            raise DamagedBackup(f"{name} is larger than {limit >> 20} MiB, so it is not a valid cpkit file")
         return data
 
     def exists(self, name: str) -> bool:
@@ -118,7 +118,7 @@ class Store:
     def _require_content(self, name: str, data: bytes) -> None:
         with self.open(name) as file:
             if file.read(len(data) + 1) != data:
-                raise StoreError(f"{self} returned different data than was written", hint="Check its storage.")
+                raise StoreError(f"{self} returned different data than was written", hint="Check its disks.")
 
     def delete(self, name: str) -> None:
         """Delete an object if it exists."""

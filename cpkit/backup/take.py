@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 CALL_TIMEOUT = 30.0  # seconds for one call that counts or hashes a large database
 ADD_SIGNER = "add this cluster's key to backup_signers in the inventory, or `latest` will select an older backup: {}"
-NO_SIGNER = "add backup_signers: [{}] to the inventory, or `latest` will select the newest backup, whoever made it"
+NO_SIGNER = "add backup_signers: [{}] to the inventory, or `latest` will select the newest backup, signed or not"
 SNAPSHOT_TIMEOUT = 6 * 3600.0  # seconds; a stalled snapshot fails much sooner
 
 
@@ -259,4 +259,4 @@ def _read_back(store: Store, name: str, written: Object, advance: Advance) -> No
         while source.read(1 << 20):
             pass
     if source.result() != written:
-        raise DamagedBackup(f"{store} returned different data than was written", hint="Check its storage.")
+        raise DamagedBackup(f"{store} returned different data than was written", hint="Check its disks.")

@@ -26,7 +26,7 @@ ATTEMPTS = 5
 OFFLINE_ATTEMPTS = 3  # if no connection has succeeded yet, so that an offline machine fails quickly
 FIRST_DELAY, LONGEST_DELAY = 1.0, 60.0  # seconds between attempts; the delay doubles each time
 LONGEST_TEXT = 4 << 20  # bytes in a checksum list or a manifest; registries use the same limit
-SOURCE_HINT = "Use a mirror or an exported bundle: --source, or artifacts_source in the inventory."
+SOURCE_HINT = "To use a mirror or an exported bundle, pass --source or set artifacts_source in the inventory."
 CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout)
 NETWORK_ERRORS = (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError, httpx.ProxyError)
 
@@ -209,14 +209,14 @@ def _explain(url: str, error: Exception, *, responded: bool) -> CpkitError:
         kind = NotThere if code in (httpx.codes.NOT_FOUND, httpx.codes.GONE) else CpkitError
         hint = f"Check the version and the architecture. {SOURCE_HINT}"
         if code == httpx.codes.UNAUTHORIZED:
-            hint = "Check the name and the credentials. Registry credentials are set in containerd_registry_logins."
+            hint = "Check the URL and the credentials. Registry credentials are set in containerd_registry_logins."
         elif code == httpx.codes.FORBIDDEN:
             kind, hint = Forbidden, f"The site or a proxy denies access. {SOURCE_HINT}"
         elif _is_temporary(error):
             hint = f"The site is busy or down. Run the same command again later. {SOURCE_HINT}"
         return kind(f"{shown}: {code} {error.response.reason_phrase}", hint=hint)
     if _is_untrusted_certificate(error):
-        hint = "Set SSL_CERT_FILE to a CA bundle that trusts it, or containerd_registry_cas for a private registry."
+        hint = "Set SSL_CERT_FILE to a file with the server's CA. For a private registry, set containerd_registry_cas."
         return CpkitError(f"{shown}: the server's certificate is not trusted ({reason})", hint=f"{hint} {SOURCE_HINT}")
     if isinstance(error, NETWORK_ERRORS) and (isinstance(error, CONNECT_ERRORS) or not responded):
         kind = CpkitError if responded else SiteUnreachable

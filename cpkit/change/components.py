@@ -17,7 +17,7 @@ class Target:
 
     kubernetes: Version
     etcd: Version
-    emulates: str = ""  # the minor that Kubernetes emulates until the upgrade is finalized
+    emulates: str = ""  # the minor version that Kubernetes emulates until the upgrade is finalized
     verb: Verb = "Upgrade"
 
     @property
@@ -93,7 +93,7 @@ def allowed_downgrade(snapshot: Snapshot) -> str:
 
 @dataclass(frozen=True)
 class Round:
-    """A group that has work to do, with its nodes in order."""
+    """One pass over the nodes: the components that it changes, and the order of the nodes."""
 
     name: str
     nodes: tuple[str, ...]

@@ -76,7 +76,7 @@ def load_cluster(inventory: str, ask: bool, operation: "Operation | None" = None
     layout = cluster.layout
     if operation and not layout.supports(operation):
         raise Refused(
-            f"{layout.name} runs the control plane of {cluster.name}, and {layout.why_unsupported}",
+            f"{layout.name} manages the control plane of {cluster.name}, and {layout.why_unsupported}",
             hint=f"Instead: {layout.unsupported[operation]}",
         )
     warn_ignored_hosts(cluster)

@@ -214,7 +214,7 @@ def _keys(
         identities = keys.read_identities(identity)
         return identities, keys.recipients([*keys.publics(identities), *configured])
     hint = "Pass either --identity FILE or --passphrase-file FILE. To generate a key: cpkit backup key FILE"
-    raise UsageError("the backup needs a key or a passphrase", hint=hint)
+    raise UsageError("a key or a passphrase is required, because recovery takes an encrypted backup", hint=hint)
 
 
 CODES = "Exit codes: 0 healthy, 3 unhealthy, 4 unknown."

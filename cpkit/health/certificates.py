@@ -240,7 +240,7 @@ def memory(context: NodeContext) -> Iterator[Verdict]:
         return
     left = days_left(presented, context.snapshot.taken)
     text = f"kube-apiserver's loopback certificate expires in {format_days(left)}"
-    hint = f"Only a restart renews it: {context.remedies.restart('kube-apiserver', context.node.name)}"
+    hint = f"Restart the API server to renew it: {context.remedies.restart('kube-apiserver', context.node.name)}"
     yield ok(text) if left > MEMORY_DAYS else fail(text, hint) if left <= FAIL_DAYS else warn(text, hint)
 
 

@@ -65,7 +65,7 @@ def _judge_member(snapshot: Snapshot, name: str, row: MemberRow | None) -> Verdi
     if status.other_cluster:
         hint = (
             "Check the addresses in the inventory. This member may belong to another cluster; if so, do not stop it.\n"
-            f"  If {name} started without its data, stop etcd on it, then: {remedy.replace(name, abandon_data=True)}"
+            f"  If {name} started without its data, stop etcd there and run: {remedy.replace(name, abandon_data=True)}"
         )
         return fail(status.error, hint, node=name)
     if snapshot.etcd.members and row is None:
@@ -100,7 +100,7 @@ def _silent(snapshot: Snapshot, name: str, why: str) -> Verdict:
         lost = f"Check that the data disk is mounted. If the data is lost: {remedy.replace(name)}"
         return fail("etcd cannot start because its data is missing", lost, node=name)
     if host and host.etcd_lost_address:
-        moved = f"Restore the old address. Or put the new one in the inventory, then: {remedy.replace(name)}"
+        moved = f"Restore the old address. Or put the new one in the inventory and run: {remedy.replace(name)}"
         why = f"etcd is configured to listen on {host.etcd_lost_address}, but the host no longer has that address"
         return fail(why, moved if membership(snapshot).has_quorum else MOVED, node=name)
     if host and host.etcd_forgot:
@@ -178,9 +178,9 @@ def alarms(member: MemberContext) -> Iterator[Verdict]:
     """No member has raised an alarm."""
     hints = {
         "NOSPACE": "etcd is rejecting writes. To recover: cpkit etcd recover-space",
-        "CORRUPT": "This member's data differs from the other members. Stop etcd on it, then: "
+        "CORRUPT": "This member's data differs from the other members. Stop etcd on it and run: "
         f"{member.snapshot.layout.remedies.replace('NODE', abandon_data=True)}\n"
-        "  Then: cpkit etcd alarms --disarm",
+        "  Then run: cpkit etcd alarms --disarm",
     }
     for alarm in member.status.alarms:
         yield fail(f"etcd alarm {alarm} is active", hints.get(alarm, "See: cpkit etcd alarms"), about=alarm)
@@ -234,7 +234,7 @@ def same_keys(snapshot: Snapshot) -> Iterator[Verdict]:
             text = f"etcd data differs from the other members at revision {snapshot.etcd.revision}"
             yield fail(
                 text,
-                "Do not restart this member. Save a snapshot, stop etcd on it, then: "
+                "Do not restart this member. Save a snapshot, stop etcd on it, and run: "
                 f"{snapshot.layout.remedies.replace(name, abandon_data=True)}",
                 node=name,
             )

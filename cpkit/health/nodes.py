@@ -83,9 +83,9 @@ def timers(context: NodeContext) -> Iterator[Verdict]:
             "The timers keep running. Once the operator or a cron job has taken over (see docs/backup.md): "
             "cpkit reconfigure --remove-timers"
         )
-        yield warn(f"a systemd timer from an earlier release still {join(duties)} on this node", hint)
+        yield warn(f"a systemd timer from an earlier cpkit release still {join(duties)} on this node", hint)
     else:
-        yield ok("no systemd timers from an earlier release")
+        yield ok("no systemd timers remain from an earlier cpkit release")
 
 
 @check("node.clock")

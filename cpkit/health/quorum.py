@@ -351,7 +351,7 @@ def _linked(snapshot: Snapshot, names: Sequence[str]) -> bool:
 def _way_back(snapshot: Snapshot, member: str) -> str:
     facts, remedy = snapshot.control_plane.get(member), snapshot.layout.remedies
     if facts is None or facts.host is None:
-        return f"the host is unreachable: power it on or fix its network, then: {remedy.start_etcd}"
+        return f"the host is unreachable: power it on or fix its network, then run: {remedy.start_etcd}"
     if facts.host.etcd_data:
         return f"etcd is down but its data is intact: {remedy.start_etcd}; to see why it stopped: {remedy.logs('etcd')}"
     return "etcd's data is missing: check that its disk is mounted"
@@ -378,7 +378,7 @@ def refuse_avoidable_loss(loss: Loss, lost: Set[str]) -> None:
         raise Refused(
             f"quorum can be restored without data loss: bring {join(recoverable)} back",
             hint=f"{_ways_back(recoverable)}\n  A rebuild loses any writes that only those members have. "
-            f"If they are permanently lost: --lost {','.join(loss.silent)}",
+            f"If they are permanently lost, pass --lost {','.join(loss.silent)}",
         )
 
 

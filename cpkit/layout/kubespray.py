@@ -23,5 +23,5 @@ KUBESPRAY = replace(
         "rotate-certs": "Kubespray's k8s-certs-renew.sh, on one control-plane node at a time",
         "upgrade": "Kubespray's upgrade-cluster.yml",
     },
-    why_unsupported="its next run would undo changes made by cpkit",
+    why_unsupported="the next Kubespray run would undo changes made by cpkit",
 )

@@ -103,7 +103,7 @@ class KubeadmRemedies(Remedies):
         if certificate.startswith(KUBELET_PKI):
             return self.renew(certificate)
         return (
-            "Move the invalid files aside, then: kubeadm init phase certs all --config FILE, or phase kubeconfig all.\n"
+            "Move invalid files aside and run: kubeadm init phase certs all --config FILE, or phase kubeconfig all.\n"
             "  FILE is the ClusterConfiguration in: kubectl -n kube-system get configmap kubeadm-config -o yaml"
         )
 

@@ -59,7 +59,7 @@ def reset(cluster: Cluster, options: ResetOptions, listener: Listener, *, confir
     require_unlocked(cluster)
     snapshot = collect_until(cluster, lambda state: not _unreachable_nodes(state, options), timeout=REACHABLE_TIMEOUT)
     if unreachable := _unreachable_nodes(snapshot, options):
-        hint = f"Its services would keep running. Bring it back, or skip it with: --lost {','.join(unreachable)}"
+        hint = f"Its services would keep running. Bring it back, or skip it with --lost {','.join(unreachable)}"
         raise Unreachable(
             f"node is unreachable: {snapshot.nodes[unreachable[0]].error}", node=unreachable[0], hint=hint
         )

@@ -394,7 +394,7 @@ def refuse_old_kubelets(clients: Iterable[OldClient], inventory: Collection[str]
         raise Refused(
             f"{', '.join(nodes)} may lose API access: it is not in the inventory, and may still need the old CA",
             hint="Add it to the inventory, and run the same command again. If it already has a certificate from\n"
-            "  the new CA, or is permanently lost, add: --distrust-now",
+            "  the new CA, or is permanently lost, pass --distrust-now.",
         )
 
 

@@ -221,7 +221,7 @@ class EncryptionResult:
 def rotate_encryption_key(
     cluster: Cluster, options: EncryptionOptions, listener: Listener, *, confirm: Confirm
 ) -> EncryptionResult:
-    """Add a new key, re-encrypt everything with it, take a backup, and drop the old key."""
+    """Add a new key, re-encrypt everything with it, take a backup, and remove the old key."""
     ansible.program()
     for flag in {"etcd-prefix", "etcd-servers-overrides"} & cluster.spec.kube_apiserver_extra_args.keys():
         hint = "cpkit can verify only objects under /registry in the cluster's own etcd. Nothing was changed."
@@ -243,7 +243,7 @@ def rotate_encryption_key(
         rotation.change_keys(plays, "add")
         rotation.change_keys(plays, "promote")
         rotation.rewrite(plays)
-    # Skip the backup if an earlier run began dropping the old key, because that run took it. A backup is its own run.
+    # Skip the backup if an earlier run began removing the old key, because that run took it. A backup is its own run.
     if not (options.no_backup or rotation.is_dropping(_read_configurations(cluster, api).values())):
         taken = take_backup(cluster, BackupOptions(options.store, options.encrypt_with), listener)
         done.backup = taken.manifest.name
@@ -263,7 +263,7 @@ def format_key_plan(cluster: str, plan: KeyRotation) -> str:
             "  1. add the new key on every node, then encrypt with it; API servers reload it without a restart",
             "     (they check for changes once a minute, so this takes up to three minutes)",
             "  2. rewrite every encrypted object, and verify the raw values in etcd",
-            "  3. take a new backup, then drop the old key from every node",
+            "  3. take a new backup, then remove the old key from every node",
         ]
     )
 
@@ -347,11 +347,11 @@ class EncryptionRotation:
             problem = "the encryption configuration differs between nodes"
             if late:
                 problem = late.error or "the API server has not loaded the new encryption configuration"
-            hint = f"See: journalctl -u kube-apiserver. No key was dropped. {RUN_AGAIN}"
+            hint = f"See: journalctl -u kube-apiserver. No key was removed. {RUN_AGAIN}"
             raise Unreachable(problem, node=late.node if late else "", hint=hint)
 
     def is_dropping(self, nodes: Iterable[Configuration]) -> bool:
-        """Return whether an earlier run verified everything and began dropping the old key."""
+        """Return whether an earlier run verified everything and began removing the old key."""
         return any(self.plan.done("drop", node.names) for node in nodes)
 
 

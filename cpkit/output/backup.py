@@ -34,7 +34,9 @@ def backup_summary(result: BackupResult, store: str) -> str:
         f"from {manifest.source.node} in {result.seconds:.1f} s, {result.rate / 1e6:.0f} MB/s, to {store}",
     ]
     if not manifest.source.quorum:
-        lines.append("etcd has no quorum. This backup has the data of one member, and may lack the latest writes.")
+        lines.append(
+            "etcd has no quorum. This backup has the data of one member, and may be missing the most recent writes."
+        )
     lines += [f"Omitted: {text}" for text in manifest.without]
     lines += [
         "",

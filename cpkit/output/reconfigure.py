@@ -55,6 +55,6 @@ def reconfigure_summary(inventory: str, result: ReconfigureResult, *, dry_run: b
     lines = ["", f"{result.plan.cluster}: {count}; every node matches the inventory."]
     if result.plan.left:
         again = f"cpkit reconfigure -i {quote(inventory)}"
-        lines[-1] = f"{result.plan.cluster}: {count}. Left for another run: {', '.join(result.plan.left)}: {again}"
+        lines[-1] = f"{result.plan.cluster}: {count}. Remaining: {', '.join(result.plan.left)}. Continue with: {again}"
     lines += format_availability(result.availability, result.terms)
     return "\n".join([*lines, *(format_files(result.directory) if result.directory else [])])

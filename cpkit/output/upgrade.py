@@ -76,7 +76,7 @@ def upgrade_summary(inventory: str, cluster: Cluster, options: UpgradeOptions, r
         lines += [f'  {name}: "{value}"' for name, value in wanted.items()]
     if plan.left:
         again = f"cpkit upgrade rolling -i {quote(inventory)} --to {target.kubernetes}"
-        lines.append(f"Left for another run: {', '.join(plan.left)}. Continue with: {again}")
+        lines.append(f"Remaining: {', '.join(plan.left)}. Continue with: {again}")
     elif target.emulates:
         lines.append(
             f"The cluster emulates {target.emulates} until you finalize: cpkit upgrade finalize -i {quote(inventory)}"

@@ -306,7 +306,7 @@ def difference(held: Profile, wanted: Profile) -> str:
     if held.common_name != wanted.common_name:
         return f"has the common name {held.common_name or '(none)'} instead of {wanted.common_name}"
     if held.organization != wanted.organization:
-        return f"has the group {held.organization or '(none)'} instead of {wanted.organization or '(none)'}"
+        return f"has the organization {held.organization or '(none)'} instead of {wanted.organization or '(none)'}"
     if missing := _only_in(wanted.sans, held.sans):
         return f"lacks the SAN {', '.join(missing)}"
     if surplus := _only_in(held.sans, wanted.sans):

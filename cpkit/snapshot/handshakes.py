@@ -75,11 +75,11 @@ HANDSHAKES = (
     _Kind("API server → etcd", "etcd", 2379, "/health"),
     _Kind("etcd → etcd", "etcd", 2380, "/version", peer=True),
     _Kind("tokens → API server", "service_account", 6443, "/version"),
-    _Kind("API server, as served", "cluster", 6443, "/livez", verifies=True),
-    _Kind("controller manager, as served", "cluster", 10257, "/healthz", verifies=True),
-    _Kind("scheduler, as served", "cluster", 10259, "/healthz", verifies=True),
-    _Kind("etcd to clients, as served", "etcd", 2379, "/health", verifies=True),
-    _Kind("etcd to peers, as served", "etcd", 2380, "/version", peer=True, verifies=True),
+    _Kind("API server certificate", "cluster", 6443, "/livez", verifies=True),
+    _Kind("controller manager certificate", "cluster", 10257, "/healthz", verifies=True),
+    _Kind("scheduler certificate", "cluster", 10259, "/healthz", verifies=True),
+    _Kind("etcd server certificate", "etcd", 2379, "/health", verifies=True),
+    _Kind("etcd peer certificate", "etcd", 2380, "/version", peer=True, verifies=True),
 )
 
 
@@ -112,7 +112,7 @@ def _try(
     headers = kind.headers
     if kind.authority == "service_account":
         if account is None:
-            return Probe(error="found no service account for a test token")
+            return Probe(error="cannot create a test token: no service account was found")
         headers = {"Authorization": f"Bearer {service_account_token(authorities.service_account, account)}"}
     with connection.tunnel(kind.port, connection.node.address if kind.peer else "127.0.0.1") as (host, port):
         result = probe(port, kind.path, lambda: _context(kind, authorities, succession.new), headers, host)

@@ -108,7 +108,7 @@ def test_a_damaged_key_is_refused_with_its_node_and_path(
 @pytest.mark.parametrize(
     ("signers", "said"),
     [
-        ("[]", "or `latest` will select the newest backup, whoever made it"),
+        ("[]", "or `latest` will select the newest backup, signed or not"),
         (f"[{public_half(STRANGER)}]", "or `latest` will select an older backup"),
         (f"[{public_half(OWN)}]", ""),
     ],

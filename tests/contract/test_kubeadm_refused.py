@@ -73,7 +73,7 @@ def inventory(tmp_path: Path) -> Path:
 def test_a_command_refuses_and_names_another(inventory: Path, words: str) -> None:
     key = inventory.with_name("key")
     key.write_text("AGE-SECRET-KEY-1\n")
-    with pytest.raises(Refused, match="kubeadm runs the control plane of prod") as refused:
+    with pytest.raises(Refused, match="kubeadm manages the control plane of prod") as refused:
         invoke(app, *words.replace("KEY", str(key)).split(), "-i", str(inventory))
     assert refused.value.hint.startswith("Instead: ")
 
@@ -100,7 +100,7 @@ CARE = ("rotate-certs", "upgrade plan", "upgrade rolling --to 1.37", "restore et
 @pytest.mark.parametrize("words", [*REFUSED, *CARE])
 def test_nothing_changes_a_cluster_of_kubespray(inventory: Path, words: str) -> None:
     inventory.write_text(inventory.read_text().replace("kubeadm", "kubespray"))
-    with pytest.raises(Refused, match="kubespray runs the control plane of prod") as refused:
+    with pytest.raises(Refused, match="kubespray manages the control plane of prod") as refused:
         invoke(app, *words.split(), "-i", str(inventory))
     assert refused.value.hint.startswith("Instead: Kubespray's " if words in CARE else "Instead: ")
 

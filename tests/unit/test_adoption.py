@@ -210,7 +210,7 @@ def test_what_has_no_place_in_an_inventory_is_named() -> None:
         "kubelet: --cloud-provider=external",
         "kube-apiserver: the file in --encryption-provider-config=/etc/kubernetes/enc.yaml",
         "kube-controller-manager only on cp2: --node-monitor-period=2s",
-        "cluster DNS: its address is 10.96.0.3, but cpkit would use 10.96.0.10",
+        "cluster DNS: the Service IP is 10.96.0.3, but cpkit would use 10.96.0.10",
     )
     assert settings.values["kube_proxy_config"] == {"mode": "iptables"}
     assert settings.values["kube_apiserver_extra_args"]["service-account-issuer"] == "https://new.example"

@@ -165,7 +165,7 @@ def test_api_servers_of_earlier_releases_are_administrators_and_the_plan_says_so
     node = replace(node_identity(cluster, snapshot_of(cluster, installed).nodes["cp1"]), bound=False)
     earlier = {file.path: file.content for file in leaf_files(node, authorities, installed["cp1"])}
     target = due_leaves(cluster, snapshot_of(cluster, {**installed, "cp1": installed["cp1"] | earlier}), Renewal())
-    why = "has the group kubeadm:cluster-admins instead of (none)"
+    why = "has the organization kubeadm:cluster-admins instead of (none)"
     assert reasons(target) == {"cp1": {"apiserver-kubelet-client": why}}
 
 

@@ -99,7 +99,7 @@ def _without_place(cluster: FoundCluster, values: Mapping[str, Any]) -> Iterator
     if not cluster.kube_proxy:
         yield "kube-proxy: kubeadm did not install it, but cpkit would"
     if cluster.dns not in {"", _dns_address(values)}:
-        yield f"cluster DNS: its address is {cluster.dns}, but cpkit would use {_dns_address(values)}"
+        yield f"cluster DNS: the Service IP is {cluster.dns}, but cpkit would use {_dns_address(values)}"
 
 
 def _dns_address(values: Mapping[str, Any]) -> str:

@@ -130,7 +130,7 @@ def require_others_healthy(snapshot: Snapshot, names: Collection[str], *, allow_
     besides = {*names, *spare_balancers(snapshot)}
     findings = judge(replace(snapshot, nodes=quiet), gate_checks("before"))
     if not allow_degraded:
-        hint = "Nothing was changed. To continue anyway, if quorum allows it: --allow-degraded"
+        hint = "Nothing was changed. To continue anyway, as long as quorum is safe, pass --allow-degraded."
         others = [finding for finding in findings if finding.node not in besides]
         raise_blocking(others, "the rest of the cluster is unhealthy", hint)
 

@@ -46,7 +46,7 @@ KUBELETS = Group(
 FINISH = Group(
     "Finish",
     (),
-    "everything else that bootstrap does: API objects, policies, metrics, and enabling units at boot",
+    "update API objects, NetworkPolicy enforcement, and metrics, and enable units at boot",
     "site.yml",
 )
 TIMERS = Group(
@@ -132,7 +132,7 @@ def format_drift(plan: DriftPlan) -> list[str]:
     lines += ["", "In this order:"] if plan.rounds else []
     for number, planned in enumerate(plan.rounds, 1):
         lines += [f"  {number}. {', '.join(planned.actions)} on {', '.join(planned.nodes)}", f"     {planned.why}"]
-    lines += ["", f"Left for another run: {', '.join(plan.left)}"] if plan.left else []
+    lines += ["", f"Not included in this run: {', '.join(plan.left)}"] if plan.left else []
     return [*lines, *([""] if plan.refusals else []), *format_refusals(plan.refusals)]
 
 

@@ -68,7 +68,7 @@ def refuse_other_restore(in_progress: RestoreInProgress | None, backup: str, fac
         raise Refused(
             "etcd has started on the restored data on other nodes, but this node has lost its copy",
             node=lost[0],
-            hint=f"Finish without this node: --lost {lost[0]}. Then: cpkit node replace {lost[0]}",
+            hint=f"To finish without this node, pass --lost {lost[0]}. Then run: cpkit node replace {lost[0]}",
         )
 
 
@@ -141,10 +141,10 @@ def find_objections(
     objections = [*_check_backup(cluster, backup)]
     for name, node in facts.items():
         if node.lacking and not node.error and not cluster.layout.managed:
-            hint = f"Restore without it: --lost {name}. Then join it: kubeadm join --control-plane"
+            hint = f"To restore without it, pass --lost {name}. Then join it: kubeadm join --control-plane"
             objections.append(_fail("machine", "kubeadm has not set up this control-plane node", node=name, hint=hint))
         if node.error:
-            hint = f"{node.hint}\n  If the node is permanently lost: --lost {name}".strip()
+            hint = f"{node.hint}\n  If the node is permanently lost, pass --lost {name}".strip()
             objections.append(Finding("restore.reach", name, "unknown", f"unreachable: {node.error}", hint))
             continue
         objections += _check_node(cluster, backup, name, node)
@@ -179,7 +179,7 @@ def _check_backup(cluster: Cluster, backup: VerifiedBackup) -> Iterator[Finding]
     if moved and cluster.layout.managed:  # in adopted clusters, the manifests determine the paths
         yield _fail("nodes", f"etcd_extra_args sets {join(moved)}; a restore supports only etcd_data_dir")
     if not manifest.source.quorum:
-        text = "the backup was taken without quorum and may lack the last writes"
+        text = "the backup was taken without quorum and may be missing the most recent writes"
         yield Finding("restore.quorum", "", "warn", text, "")
     flags = api_server_flags(backup.files)
     for name, value in spec.shared_api_flags.items() if cluster.layout.managed else ():

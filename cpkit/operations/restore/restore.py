@@ -247,7 +247,7 @@ def _check_everything(plays: Plays, options: RestoreOptions, store: Store) -> Ch
             if not Trust(cluster.spec.backup_signers).accepts(manifest):
                 raise Refused(
                     f"a restore of {manifest.name} is in progress, and that backup has no valid signature",
-                    hint="To finish it, pass that name instead of latest. To roll back: cpkit restore etcd --abort",
+                    hint="To finish it, pass the backup by name. To roll back: cpkit restore etcd --abort",
                 )
         if not (in_progress or options.again):
             refuse_repeated_restore(facts, manifest.name, named=options.named)

@@ -24,7 +24,7 @@ from cpkit.snapshot.model import Snapshot
 from cpkit.ssh import Connection, connect, fan_out, read_files
 from cpkit.text import join
 
-PATCH = "  For single nodes, put a kubeadm patch there and set kubeadm_upgrade_args: [--patches=DIRECTORY]"
+PATCH = "  To keep them on one node, add a kubeadm patch there and set kubeadm_upgrade_args: [--patches=DIRECTORY]"
 KEEP = f"To keep them, add them to: kubectl edit configmap kubeadm-config --namespace kube-system\n{PATCH}"
 KEEP_KUBELET = KEEP.replace("kubeadm-config", "kubelet-config")
 DISCARD = "To discard them, pass --discard-changes."

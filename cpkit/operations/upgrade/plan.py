@@ -146,7 +146,7 @@ def read_and_plan(
     if options.only and snapshot.layout.upgrade.by_kubeadm:
         raise UsageError("--only is not supported for kubeadm clusters")
     if options.only and len(steps) > 1:
-        raise UsageError("--only cannot skip minor versions", hint=f"Start with: --to {steps[0].kubernetes}")
+        raise UsageError("--only cannot skip minor versions", hint=f"Start with --to {steps[0].kubernetes}")
     plan, facts = plan_upgrade(snapshot, steps[0], options.only), read_api_facts(cluster)
     refusals, remarks = [*plan.refusals], [*advise(facts, steps[-1].kubernetes)]
     refusals += refuse_silent_workers(snapshot)
@@ -241,7 +241,7 @@ def format_upgrade_plan(plan: UpgradePlan) -> list[str]:
     lines += ["In this order, one node at a time:"] if steps else []
     for number, (what, why) in enumerate(steps, 1):
         lines += [f"  {number}. {what}", f"     {why}"]
-    lines += [f"Left for another run: {', '.join(plan.left)}"] if plan.left else []
+    lines += [f"Not included in this run: {', '.join(plan.left)}"] if plan.left else []
     lines += [f"▲ {remark}" for remark in plan.remarks]
     return lines + format_refusals(plan.refusals)
 
@@ -252,7 +252,7 @@ def _format_headline(plan: UpgradePlan) -> str:
     elif not plan.todo:
         state = "nothing to do"
     elif plan.target.verb == "Finalize":
-        state = "ready to finalize, which only restoring a backup can undo"
+        state = "ready to finalize, after which you cannot roll back"
     else:
         what = "rollback" if plan.target.back else "upgrade"
         state = f"ready to resume the {what}" if plan.begun else f"ready to {'roll back' if plan.target.back else what}"

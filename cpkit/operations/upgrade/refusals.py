@@ -40,7 +40,7 @@ def refuse_version(snapshot: Snapshot, node: str, component: str, target: Target
         if now < floor:
             good = max(floor, *(row.etcd for row in rows.minors.values() if row.etcd.series == now.series))
             text = f"etcd {now} must be at least {floor} before it is upgraded to {wanted.series}"
-            yield Refusal("etcd.floor", text, f"Upgrade it first: --etcd-version {good}", node)
+            yield Refusal("etcd.floor", text, f"Upgrade etcd first, with --etcd-version {good}", node)
     elif target.emulated_by(component) and now.series == wanted.series and not state.emulates:
         text = f"{component} {now} runs without emulating {target.emulates}"
         hint = f"It may have stored data that {target.emulates} cannot read. Continue without --rollback-safe."
@@ -62,7 +62,7 @@ def _refuse_downgrade(state: Component, node: str, component: str, now: Version,
         hint = (
             f"It does not emulate {wanted.series}, which may be unable to read data that {now.series} has stored.\n"
             "  A minor upgrade can be rolled back only if it used --rollback-safe and is not finalized.\n"
-            f"  To resume an interrupted upgrade: --to {now}. To return to a backup: cpkit restore etcd"
+            f"  To resume an interrupted upgrade, pass --to {now}. To return to a backup: cpkit restore etcd"
         )
     elif not target.back:
         hint = f"It emulates {wanted.series}, so it can be rolled back: cpkit upgrade rollback"
