@@ -1,9 +1,9 @@
 # make demo           Create a lab and bootstrap a five-node cluster in it.
 # make test           Run lint, the unit and contract tests, and one cluster through every command. Run before pushing.
 # make test-due MINUTES=50
-#                     Run the most overdue long units that fit in that time, on a clean copy of HEAD, and record their
-#                     passes in tests/passed.json. UNITS="a b" selects units, and LIST=1 lists what is overdue.
-# make test-long      Run all long units on the working tree. This takes hours and records nothing.
+#                     Run the most overdue long tests that fit in that time, on a clean copy of HEAD, and record their
+#                     passes in tests/passed.json. UNITS="a b" selects tests, and LIST=1 lists what is overdue.
+# make test-long      Run all long tests on the working tree. This takes hours and records nothing.
 # make conformance    Run the Kubernetes conformance and NetworkPolicy tests in the demo lab; writes docs/conformance.md.
 # make certification  Run the conformance suite one spec at a time, which takes hours.
 # make bench          Run the benchmarks for docs/benchmarks.md. To run only some, see `python -m bench --help`.
@@ -93,7 +93,7 @@ conformance: demo
 certification: demo
 	$(BIN)/python -m tests.conformance $(LAB) --write --at-once 1 --minutes 360 --keep dist/certification
 
-# grpcio-tools 1.62 is the last whose stubs work with every protobuf from 4.25 on. It needs Python older than 3.13.
+# grpcio-tools 1.62 is the last version whose stubs support protobuf 4.25 and newer. It needs Python older than 3.13.
 etcd-stubs:
 	$(PYTHON) -m venv .venv/stubs
 	.venv/stubs/bin/python -m pip install --quiet grpcio-tools==1.62.3 'setuptools<80'
