@@ -1,6 +1,7 @@
 """Answer whether a node is safe to take down, or whether it is back."""
 
 from dataclasses import dataclass
+from time import monotonic
 from typing import Literal
 
 from cpkit.errors import Exit, require_known
@@ -13,6 +14,7 @@ from cpkit.snapshot.model import Snapshot
 from cpkit.waiting import wait_for
 
 MAY_NOT = "must stay up"
+FRESH = 5.0  # seconds for which a gate relies on its last reading of etcd and the other hosts
 
 
 @dataclass(frozen=True)
@@ -34,12 +36,16 @@ def ask_gate(cluster: Cluster, question: Question) -> tuple[Finding, ...]:
     require_known(question.ignore, CHECKS, "a check")
     snapshot: Snapshot | None = None
     findings: tuple[Finding, ...] = ()
+    stale_at = 0.0
 
     def poll() -> tuple[Finding, ...]:
-        nonlocal snapshot, findings
+        nonlocal snapshot, findings, stale_at
         # Reading every host at each poll would take CPU time from the component that is starting.
         hosts = hosts_to_poll(cluster, question.node, findings) if question.stage == "after" else None
-        snapshot = collect_again(cluster, snapshot, hosts) if snapshot and hosts else collect(cluster)
+        if snapshot and hosts and monotonic() < stale_at:
+            snapshot = collect_again(cluster, snapshot, hosts)
+        else:
+            snapshot, stale_at = collect(cluster), monotonic() + FRESH
         findings = _judge(snapshot, question)
         return findings
 
