@@ -45,7 +45,7 @@ KILL_POINTS = [
             AfterPass(stage),  # verifying with handshakes
         )
     ),
-    AfterPass(STAGE_TITLES["distrust"], 4),  # removing the old CAs
+    AfterPass(STAGE_TITLES["distrust"], 3),  # removing the old CAs
 ]
 
 

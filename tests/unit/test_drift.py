@@ -180,6 +180,14 @@ def test_only_chosen_nodes_are_changed_and_the_others_are_named() -> None:
     )
 
 
+def test_only_workers_is_refused_if_their_changes_need_the_ca():
+    guard, kubelet = Change("wk1", "cpkit-pod-guard", "start"), restart("wk1", "kubelet")
+    assert [refusal.rule for refusal in plan_changes(HEALTHY, [guard], only={"wk1"}).refusals] == ["only"]
+    assert not plan_changes(HEALTHY, [guard], only={"wk1", "cp1"}).refusals
+    assert not plan_changes(HEALTHY, [guard]).refusals
+    assert not plan_changes(HEALTHY, [kubelet], only={"wk1"}).refusals
+
+
 def test_a_node_is_pending_until_it_was_visited() -> None:
     change = group_pass(COMPONENTS[-1], ("cp1", "cp2"), HEALTHY)
     assert set(pending_nodes(change, HEALTHY)) == {"cp1", "cp2"}

@@ -88,6 +88,10 @@ def plan_changes(
         if any(group_of(change) is group for change in selected)
     )
     left = sorted({change.node for change in everything} - {change.node for change in selected})
+    needs_ca = any(group_of(change) in {FILES, FINISH} and change.node in snapshot.workers for change in selected)
+    if only and needs_ca and not snapshot.control_plane.keys() & set(only):
+        text = "these changes on workers need the CA, which is on the control-plane nodes"
+        refusals = [*refusals, Refusal("only", text, "Add a control-plane node to --only.")]
     return DriftPlan(snapshot.plan.cluster, selected, rounds, tuple(refusals), tuple(left))
 
 
