@@ -14,12 +14,14 @@ from typing import Any
 CURRENT: set[str] = set()
 
 
-def is_in_place(variables: Mapping[str, Any], entries: Iterable[Mapping[str, Any]], unit: str = "") -> bool:
-    """Whether the host has exactly these files and directories, and the unit is enabled and running with its files."""
+def is_in_place(
+    variables: Mapping[str, Any], entries: Iterable[Mapping[str, Any]], unit: str = "", ready_url: str = ""
+) -> bool:
+    """Whether the host has exactly these files and directories, and the unit is enabled, up to date, and ready."""
     if variables.get("inventory_hostname") not in CURRENT:
         return False
     facts = variables["host_facts"]
-    if unit and unit not in facts["settled_units"]:
+    if unit and facts["settled_units"].get(unit) != ready_url:
         return False
     return all(facts["path_states"].get(entry["path"]) == _state(entry) for entry in entries)
 

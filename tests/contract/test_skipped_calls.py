@@ -4,6 +4,8 @@ import json
 import os
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -40,15 +42,26 @@ if os.geteuid() == 0:
     DRIFT |= {"owner": "chown nobody unit.conf", "group": "chgrp 1 unit.conf"}
 
 
-@pytest.mark.parametrize("drift", ["none", *DRIFT])
-def test_the_facts_show_every_difference_that_the_module_finds(tmp_path, monkeypatch, drift):
+def host_with_running_unit(tmp_path):
     (tmp_path / "systemctl").write_text(SYSTEMCTL.format(root=tmp_path))
     (tmp_path / "systemctl").chmod(0o755)
     (tmp_path / "state").write_text("ActiveState=active\nUnitFileState=enabled\nMainPID=0\n")
+    return {"constants": dict.fromkeys(("PENDING", "UNITS", "SETTINGS"), str(tmp_path)), "path": str(tmp_path)}
+
+
+def gather(monkeypatch, host, **inspect):
+    """Return the variables of a host whose facts were just gathered."""
+    facts = run_module("cpkit_lock", {"state": "read", "owner": "", "cluster": "prod", **inspect}, **host).values
+    monkeypatch.setattr(host_state, "CURRENT", {"cp1"})
+    return {"inventory_hostname": "cp1", "host_facts": facts}
+
+
+@pytest.mark.parametrize("drift", ["none", *DRIFT])
+def test_the_facts_show_every_difference_that_the_module_finds(tmp_path, monkeypatch, drift):
+    host = host_with_running_unit(tmp_path)
     (tmp_path / "a.service").write_text("ExecStartPre=sysctl --write forward=1\n")
     (tmp_path / "forward").write_text("1")
     (tmp_path / os.fsdecode(b"not UTF-8 \xff")).touch()
-    host = {"constants": dict.fromkeys(("PENDING", "UNITS", "SETTINGS"), str(tmp_path)), "path": str(tmp_path)}
     directories = [{"path": f"{tmp_path}/data", "mode": "0700", "owner": OWNER}]
     files = [
         {"path": f"{tmp_path}/unit.conf", "content": "é\n", "mode": "0600", "owner": OWNER},
@@ -59,10 +72,9 @@ def test_the_facts_show_every_difference_that_the_module_finds(tmp_path, monkeyp
     assert run_module("cpkit_files", call).changed
     subprocess.run(["sh", "-ec", DRIFT.get(drift, "true")], cwd=tmp_path, check=True)
 
-    inspect = {"inspect_paths": [f"{tmp_path}/*", f"{tmp_path}/obsolete"], "inspect_units": ["a.service"]}
-    facts = run_module("cpkit_lock", {"state": "read", "owner": "", "cluster": "prod", **inspect}, **host).values
-    monkeypatch.setattr(host_state, "CURRENT", {"cp1"})
-    skips = host_state.is_in_place({"inventory_hostname": "cp1", "host_facts": facts}, directories + files, "a.service")
+    paths = [f"{tmp_path}/*", f"{tmp_path}/obsolete"]
+    variables = gather(monkeypatch, host, inspect_paths=paths, inspect_units={"a.service": ""})
+    skips = host_state.is_in_place(variables, directories + files, "a.service")
     changes = run_module("cpkit_files", call | {"unit": "a.service"}, check=True, **host).changed
     assert (skips, changes) == (drift == "none", drift != "none")
 
@@ -95,3 +107,20 @@ def test_facts_are_trusted_only_until_a_task_changes_the_host_or_fails(tmp_path)
     assert not ansible.run(play, log=tmp_path / "log", on_event=lambda _: None).failures
     assert [(tmp_path / host).read_text() for host in hosts] == ["right"] * 3
     assert [(tmp_path / f"{host}.python.runs").read_text().count("\n") for host in hosts] == [1, 2, 2]
+
+
+@pytest.mark.parametrize(("status", "wanted_path", "skips"), [(200, "", True), (503, "", False), (200, "other", False)])
+def test_the_wait_for_a_unit_is_skipped_only_if_the_same_url_was_ready(
+    tmp_path, monkeypatch, status, wanted_path, skips
+):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(status)
+            self.end_headers()
+
+    host = host_with_running_unit(tmp_path)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/"
+        variables = gather(monkeypatch, host, inspect_units={"a.service": url})
+    assert host_state.is_in_place(variables, [], "a.service", url + wanted_path) is skips

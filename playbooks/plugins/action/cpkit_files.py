@@ -14,14 +14,13 @@ class ActionModule(ActionBase):
 
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
-        variables, check_mode = task_vars or {}, self._task.check_mode
+        variables = task_vars or {}
         arguments = {**self._task.args, "timeout_scale": variables.get("cluster_timeout_scale", 1)}
         entries = [*arguments.get("directories", ()), *arguments.get("files", ())]
         if not arguments.get("absent") and not arguments.get("batch"):
-            waits = arguments.get("ready_url") and not check_mode  # the facts do not show whether a unit is ready
-            if not waits and is_in_place(variables, entries, arguments.get("unit", "")):
+            if is_in_place(variables, entries, arguments.get("unit", ""), arguments.get("ready_url", "")):
                 return {"changed": False, "paths": [], "units": []}
-            if variables.get("cluster__batch") and not check_mode:
+            if variables.get("cluster__batch") and not self._task.check_mode:
                 return {"changed": False, "batched": arguments}
         result: dict[str, Any] = self._execute_module("cpkit_files", arguments, task_vars=task_vars)
         return result

@@ -51,6 +51,7 @@ class CallbackModule(CallbackBase):
         super().__init__()
         # Like the imports above, these would otherwise be loaded again in every worker.
         _ = [*filter_loader.all(), *test_loader.all(), *map(lookup_loader.get, ("cpkit", "file", "template"))]
+        gc.freeze()  # what is loaded by now stays in use, so the garbage collector can ignore it
         descriptor = os.environ.pop("CPKIT_EVENTS", "")
         self._stream = os.fdopen(int(descriptor), "w", buffering=1, encoding="utf-8") if descriptor.isdigit() else None
 

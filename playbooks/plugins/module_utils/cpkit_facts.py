@@ -12,7 +12,7 @@ from glob import glob
 from pathlib import Path
 
 from ansible.module_utils.cpkit_files import Checksums
-from ansible.module_utils.cpkit_units import UNITS, is_settled, systemctl
+from ansible.module_utils.cpkit_units import UNITS, UnitFailed, is_settled, systemctl, wait_until_ready
 
 UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers")
 # The snapshot agent has the same list. /etc/resolv.conf may point to a local resolver on the loopback address, which
@@ -26,6 +26,7 @@ RESOLVERS = (
 SERVER = re.compile(r"^nameserver\s+(\S+)", re.MULTILINE)
 BINARIES = Path("/opt/cpkit")
 KUBELET, RUNTIME = BINARIES / "kubelet/current", BINARIES / "containerd/current"
+AUTHORITY = "/etc/kubernetes/pki/ca.crt"
 KUBELET_CERTIFICATE = Path("/etc/kubernetes/pki/kubelet.crt")
 API_SERVER = UNITS / "kube-apiserver.service"
 PROGRAMS = ("containerd", "runc", "nft", "iptables", "ptp", "haproxy", "keepalived", "curl", "openssl")
@@ -35,7 +36,7 @@ LARGEST_FILE = 1 << 20  # bytes; larger files are not hashed
 
 
 def gather(
-    paths: list[str], etcd_data_dir: str, inspect_paths: list[str], inspect_units: list[str]
+    paths: list[str], etcd_data_dir: str, inspect_paths: list[str], inspect_units: dict[str, str]
 ) -> dict[str, object]:
     checksums = Checksums(BINARIES)
     inspected = [path for pattern in inspect_paths for path in glob(pattern) or [pattern]]  # noqa: PTH207
@@ -60,7 +61,7 @@ def gather(
         "etcd_user": etcd_user(),
         # Ansible rejects a result with a file name that is not valid UTF-8.
         "path_states": {path: state for path, state in states.items() if (path + state).isascii()},
-        "settled_units": [unit for unit in inspect_units if is_settled(unit)],
+        "settled_units": {unit: url for unit, url in inspect_units.items() if is_settled(unit) and is_ready(unit, url)},
     }
 
 
@@ -80,6 +81,16 @@ def path_state(path: Path, checksums: Checksums) -> str:
         return "unknown"
     group = "" if status.st_gid == owner.pw_gid else status.st_gid
     return f"{content} {stat.S_IMODE(status.st_mode):04o} {owner.pw_name}:{group}"
+
+
+def is_ready(unit: str, url: str) -> bool:
+    """Whether a unit's readiness URL, if it has one, returns 200 on the first try."""
+    try:
+        if url:
+            wait_until_ready(unit, url, AUTHORITY if url.startswith("https:") else "", timeout=0.1)
+    except (UnitFailed, OSError):
+        return False
+    return True
 
 
 def etcd_user() -> dict[str, str]:

@@ -45,7 +45,7 @@ def systemctl(*words: str, check: bool = True) -> str:
 
 
 def properties(unit: str) -> dict[str, str]:
-    names = "ActiveState,UnitFileState,NeedDaemonReload,MainPID"
+    names = "ActiveState,UnitFileState,MainPID"
     lines = systemctl("show", unit, f"--property={names}", check=False).splitlines()
     state = dict(line.partition("=")[::2] for line in lines)
     if state.get("UnitFileState") == "disabled":  # systemd may have cached this before the unit was enabled
@@ -67,12 +67,11 @@ def pending(unit: str) -> Path:
     return PENDING / f"{unit.removesuffix('.service')}.service.pending"
 
 
-def stale(unit: str, text: str = "") -> str:
+def stale(unit: str, state: dict[str, str], text: str = "") -> str:
     """Return why a running unit needs a restart although its files are correct, or an empty string.
 
     `text` is the content of the unit file, which is read from disk by default. It is empty for a distribution's unit.
     """
-    state = properties(unit)
     if not is_up(state):
         return ""
     path = UNITS / unit
@@ -100,9 +99,8 @@ def stale(unit: str, text: str = "") -> str:
     return f"{unit} was not restarted after its files changed" if pending(unit).exists() else ""
 
 
-def missing(unit: str) -> str:
+def missing(state: dict[str, str]) -> str:
     """Return what a unit needs to run now and after a reboot: "start", "enable", or an empty string."""
-    state = properties(unit)
     if not is_up(state):
         return "start"
     return "" if state.get("UnitFileState") in {"enabled", "static"} else "enable"
@@ -110,12 +108,13 @@ def missing(unit: str) -> str:
 
 def is_settled(unit: str) -> bool:
     """Whether a unit is enabled, is running, and needs no restart."""
-    return not missing(unit) and not stale(unit)
+    state = properties(unit)
+    return not missing(state) and not stale(unit, state)
 
 
 def bring_up(unit: str, change: str = "", timeout_scale: int = 1) -> str:
     """Enable and start a unit, or apply `change` (restart or reload) if it is running. Return the action taken."""
-    action = missing(unit)
+    action = missing(properties(unit))
     if change and action != "start":
         action = change
     if not action:

@@ -110,6 +110,7 @@ from ansible.module_utils.cpkit_units import (
     UnitFailed,
     bring_up,
     is_alive,
+    is_up,
     missing,
     pending,
     properties,
@@ -146,14 +147,12 @@ class Service:
         self.plan = Plan(options["files"], options["directories"])
         paths, unit_path = self.plan.paths, str(UNITS / unit)
         unit_file = next((str(entry["content"]) for entry in options["files"] if entry["path"] == unit_path), "")
-        self.why = stale(unit, unit_file) if unit and not paths else ""
-        reloads = options["on_change"] == "reload" or (
-            paths == [options["authentication"]] and not stale(unit, unit_file)
-        )
-        needed = missing(unit) if unit else ""
-        running = unit and needed != "start"
-        self.change = ("reload" if reloads else "restart") if running and (paths or self.why) else ""
-        self.action = self.change or needed
+        state = properties(unit) if unit else {}
+        why = stale(unit, state, unit_file)
+        self.why = "" if paths else why
+        reloads = options["on_change"] == "reload" or (paths == [options["authentication"]] and not why)
+        self.change = ("reload" if reloads else "restart") if is_up(state) and (paths or self.why) else ""
+        self.action = self.change or (missing(state) if unit else "")
         self.watched = self.change == "reload" and bool(options["authentication"])
         self.starts = bool(unit) and (options["on_change"] != "defer" or self.watched)
 

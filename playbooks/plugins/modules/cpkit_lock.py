@@ -34,10 +34,9 @@ options:
     elements: str
     default: []
   inspect_units:
-    description: The units to consider for C(settled_units).
-    type: list
-    elements: str
-    default: []
+    description: The units to consider for C(settled_units), each with its readiness URL or an empty string.
+    type: dict
+    default: {}
   etcd_data_dir:
     description: The etcd data directory.
     type: str
@@ -68,7 +67,7 @@ resolv_conf: {type: str, description: "A resolv.conf with DNS servers that Pods 
 metrics_certificate: {type: bool, description: Whether HAProxy has a certificate for its metrics endpoint.}
 etcd_user: {type: dict, description: "The home and shell of the etcd user, or empty."}
 path_states: {type: dict, description: "The checksum, mode, and owner of each inspected path, or its link target."}
-settled_units: {type: list, description: "The inspected units that are enabled, running, and need no restart."}
+settled_units: {type: dict, description: "The inspected units that are enabled and ready, and need no restart."}
 """
 
 import json
@@ -148,7 +147,7 @@ def main() -> None:
             "cluster": {"type": "str", "required": True},
             "paths": {"type": "list", "elements": "str", "default": []},
             "inspect_paths": {"type": "list", "elements": "str", "default": []},
-            "inspect_units": {"type": "list", "elements": "str", "default": []},
+            "inspect_units": {"type": "dict", "default": {}},
             "etcd_data_dir": {"type": "str", "default": "/var/lib/etcd"},
             "during_restore": {"type": "bool", "default": False},
         },

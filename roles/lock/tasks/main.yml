@@ -18,7 +18,7 @@
     etcd_data_dir: "{{ etcd_data_dir }}"
     paths: "{{ lock_paths }}"
     inspect_paths: "{{ lock__paths if lock__inspect | default(false) else [] }}"
-    inspect_units: "{{ lock__units if lock__inspect | default(false) else [] }}"
+    inspect_units: "{{ lock__units if lock__inspect | default(false) else {} }}"
     during_restore: "{{ lock_during_restore }}"
   register: host_facts # noqa: var-naming[no-role-prefix]
   no_log: true

@@ -11,8 +11,18 @@ lock__paths: [
   /opt/cpkit, /opt/cpkit/.incoming, /opt/cpkit/*, /opt/cpkit/*/*, "/opt/cpkit/*/[0-9]*/*",
   /var/lib/kubelet, /var/lib/kubelet/config.yaml, /var/lib/kubelet/credential-providers.yaml,
 ]
-lock__units: [
-  etcd.service, kube-apiserver.service, kube-controller-manager.service, kube-scheduler.service,
-  containerd.service, kubelet.service, kube-proxy.service, flannel.service, haproxy.service, keepalived.service,
-  cpkit-metrics.service, cpkit-network.service, cpkit-pod-guard.service, cpkit-policy.service,
-]
+lock__units: # with the ready_url that their tasks use
+  containerd.service: ""
+  cpkit-metrics.service: ""
+  cpkit-network.service: ""
+  cpkit-pod-guard.service: ""
+  cpkit-policy.service: ""
+  etcd.service: ""
+  flannel.service: ""
+  haproxy.service: http://127.0.0.1:8404/alive
+  keepalived.service: ""
+  kube-apiserver.service: https://127.0.0.1:6443/readyz
+  kube-controller-manager.service: ""
+  kube-proxy.service: http://127.0.0.1:10256/livez
+  kube-scheduler.service: ""
+  kubelet.service: http://127.0.0.1:10248/healthz
