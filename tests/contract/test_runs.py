@@ -325,7 +325,7 @@ def test_list_and_show_as_text() -> None:
         "3 more during its restart",
     ):
         assert words in text
-    assert "1 older" in run_command("list", "--limit", "1")
+    assert "\n1 more" in run_command("list", "--limit", "1")
 
 
 def test_report_writes_the_page_next_to_the_journal_or_to_a_given_path(tmp_path: Path) -> None:

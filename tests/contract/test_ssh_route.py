@@ -80,7 +80,7 @@ def test_another_configuration_counts_for_jump_hosts_too(config: Path) -> None:
 
 def test_what_ssh_refuses_is_refused_in_its_words(config: Path) -> None:
     config.write_text("Host one\n ProxyJump two\nHost two\n ProxyJump one\n")
-    with pytest.raises(UsageError, match=r"does (one|two) lead to itself"):
+    with pytest.raises(UsageError, match=r"check (one|two) for a loop"):
         route(SshTarget("one"))
     config.write_text("Nonsense yes\n")
     with pytest.raises(UsageError, match=r"config.* line 1: Bad configuration option: nonsense"):
