@@ -143,13 +143,13 @@ class Cluster:
         assert self.lab.json("bootstrap", "--yes", "--kubeconfig", str(self.kubeconfig))["changed"] == 0
         assert self.unit_starts() == starts
 
-    def restarts(self) -> dict[str, int]:
-        """Return how often the containers of each Pod, by its UID, were restarted; the operator's Pods are left out."""
+    def restarts(self, besides: str = "") -> dict[str, int]:
+        """Return each Pod's restart count by UID, leaving out the operator's Pods and those on the node `besides`."""
         listed = json.loads(self.kubectl("get", "pods", "--all-namespaces", "--output=json"))["items"]
         return {
             pod["metadata"]["uid"]: sum(status["restartCount"] for status in pod["status"].get("containerStatuses", ()))
             for pod in listed
-            if pod["metadata"]["namespace"] != "cpkit"
+            if pod["metadata"]["namespace"] != "cpkit" and pod["spec"].get("nodeName") != besides
         }
 
     def ready_since(self) -> dict[str, tuple[str, str]]:

@@ -147,7 +147,7 @@ def test_a_lost_machine_is_replaced_under_load(journey: Journey) -> None:
     lab.power_off("cp3")
     # Requests can still be sent to cp3 until the load balancers notice that it is down.
     journey.cluster.wait_for_health(lambda health: ("lb.backends", "cp3") in health.problems("fail"))
-    with undisturbed(journey.cluster, besides="cp3"):
+    with undisturbed(journey.cluster, besides="cp3", lost="cp3"):
         journey.cpkit("node", "replace", "cp3", "--address", lab.address("sp1"), "--yes")
     assert journey.cluster.wait_until_healthy().voters == (3, 3)
 

@@ -55,12 +55,12 @@ def start_workloads(cluster: Cluster) -> None:
 
 
 @contextmanager
-def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") -> Iterator[None]:
+def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "", lost: str = "") -> Iterator[None]:
     """Check that the body fails no request, loses no acknowledged write and, unless it drains, restarts no Pod.
 
-    Without a drain, all nodes except `besides` must also stay ready.
+    Without a drain, all nodes except `besides` must also stay ready. Pods on the node `lost` may restart.
     """
-    pods, restarts, nodes = cluster.pods(), cluster.restarts(), cluster.ready_since()
+    pods, restarts, nodes = cluster.pods(), cluster.restarts(besides=lost), cluster.ready_since()
     assert len(pods) == 2
     with (
         load(cluster.kubeconfig, per_kind=1, pace=0.2, paths=[METRIC]) as clients,
@@ -71,7 +71,7 @@ def undisturbed(cluster: Cluster, *, drains: bool = False, besides: str = "") ->
     print(f"{clients}; Service: {requests}; restarts of other Pods: {more or 'none'}")  # noqa: T201 - a measurement
     assert not clients.failures, clients.failures
     assert clients.written
-    assert not (lost := clients.lost_writes()), lost
+    assert not (missing := clients.lost_writes()), missing
     assert requests.answered
     assert not requests.failed, requests
     assert not more, more
