@@ -68,7 +68,7 @@ class Availability(Requests):
     def __str__(self) -> str:
         gap = max(self.longest_gap, self.kept.longest_gap)
         text = (
-            f"{self.failed} of {self.requests} requests failed (clients that retry as kubectl does), "
+            f"{self.failed} of {self.requests} requests failed (with kubectl-style retries), "
             f"{self.kept.failed} of {self.kept.requests} on a persistent connection, longest gap {gap:.2f} s"
         )
         if self.followed is None:

@@ -15,7 +15,7 @@ from cpkit.backup.take import BackupResult
 from cpkit.inventory.cluster import Cluster
 from cpkit.operations.restore.restore import RestoreResult
 from cpkit.output.terminal import Terminal
-from cpkit.text import format_time
+from cpkit.text import counted, format_time
 
 OPENED = """
 Serving {name} until you press Ctrl-C. In another terminal, run:
@@ -104,7 +104,7 @@ def verification_text(result: dict[str, Any], manifest: Manifest, trust: Trust) 
     return (
         f"● {manifest.name} was restored in {drill['seconds']:.1f} s, from the backup location to a ready API server\n"
         f"  revision {drill['revision']}, {compared}\n"
-        f"  {drill['keys']} keys of {drill['resources']} resources, {drill['secrets']} Secrets decrypted\n"
+        f"  {drill['keys']} keys of {drill['resources']} resources, {counted(drill['secrets'], 'Secret')} decrypted\n"
         f"  {trust.describe(manifest)}"
     )
 
@@ -168,7 +168,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def restore_summary(cluster: Cluster, result: RestoreResult, new_backup: str) -> str:
     lines = [
         f"\n{cluster.name} is restored from {result.backup} and healthy. {result.seconds:.1f} s",
-        f"  revision {result.revision} in the backup, {result.now} now; clients will relist",
+        f"  the etcd revision was raised from {result.revision} to {result.now}, so that clients relist",
     ]
     lines += [f"  API during the restore: {result.availability}"] if result.availability else []
     lines += [f"  the old data is kept in {place}" for place in result.aside]
