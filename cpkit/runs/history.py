@@ -126,7 +126,8 @@ def read_run(directory: Path) -> RunRecord | None:
         elif kind in ENDS and event.get("step") in started:
             steps.append(_ended_step(started.pop(event["step"]), at, kind))
         elif kind == "leader":
-            leaders.append(LeaderChange(at, event["node"], event["term"]))
+            if not leaders or (leaders[-1].node, leaders[-1].term) != (event["node"], event["term"]):
+                leaders.append(LeaderChange(at, event["node"], event["term"]))  # every pass records the leader again
         elif kind == "host" and event["state"] == "changed":
             changed[event["host"]] += 1
     reason, hint = last.get("message", ""), last.get("hint", "")

@@ -45,6 +45,7 @@ def record_upgrade(run: Run) -> None:
             run.write("host", host=node, task="Install etcd", state="changed")
             run.write("host", host="cp3", task="Check", state="ok")
     run.write("leader", node="cp1", term=3)
+    run.write("leader", node="cp1", term=3)  # by the next pass
     endpoint = Series(run.started, (2, 2), (0, 1), (0, 0), (5.0, 5.0), (5.0, 5.0))
     direct = Series(run.started, (2, 2), (0, 0), (2, 1), (None, 4.0), (None, 4.0))
     nodes = {"cp1": Availability(4, 0, 3, series=direct), "cp3": Availability(2, 2, reached=False, series=Series(0.0))}
