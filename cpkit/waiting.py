@@ -36,6 +36,9 @@ def wait_for(
     The timeout is scaled unless it is `exact`, as one from the command line is.
     """
     deadline = monotonic() + (timeout if exact else scaled(timeout))
-    while not enough(result := look()) and monotonic() < deadline:
-        sleep(pause)
-    return result
+    rest = min(_scale.get() - 1, 2)  # on slow hosts, back-to-back checks would starve what they are waiting for
+    while True:
+        began = monotonic()
+        if enough(result := look()) or monotonic() >= deadline:
+            return result
+        sleep(pause + rest * (monotonic() - began))

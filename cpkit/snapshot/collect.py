@@ -89,7 +89,7 @@ def patience(cluster: Cluster) -> float:
     A node normally responds within a second. The rest allows for busy nodes, which are no reason to stop a run, and
     for the workstation's load in large clusters.
     """
-    return max(20.0, len(cluster.nodes))
+    return max(20.0, len(cluster.nodes)) * cluster.spec.cluster_timeout_scale
 
 
 def collect(cluster: Cluster, *, deadline: float | None = None) -> Snapshot:

@@ -22,7 +22,7 @@ from tests.e2e.vm import Guest, guest
 pytestmark = pytest.mark.long(minutes=40)
 
 PATIENCE = 900  # seconds for anything in the guest
-POLL = 10  # every check takes processor time from what it waits for
+POLL = 20  # every check takes processor time from what it waits for
 # With the default leases, the controllers lose leadership and restart whenever the emulated CPU is busy.
 LONG_LEASES = {
     "leader-elect-lease-duration": "60s",

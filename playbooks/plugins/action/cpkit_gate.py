@@ -10,6 +10,7 @@ from cpkit.errors import CpkitError
 from cpkit.health.checks import exit_code
 from cpkit.inventory.load import load_inventory
 from cpkit.operations.gate import Question, ask_gate, format_gate_answer
+from cpkit.waiting import timeouts_scaled
 
 
 class ActionModule(ActionBase):
@@ -24,7 +25,7 @@ class ActionModule(ActionBase):
         question = Question(
             arguments["stage"],
             variables["inventory_hostname"],
-            float(arguments["wait"]) * int(variables.get("cluster_timeout_scale", 1)),
+            float(arguments["wait"]),
             bool(arguments["allow_degraded"]),
             frozenset(arguments["ignore"]),
             bool(arguments["pods"]),
@@ -32,7 +33,8 @@ class ActionModule(ActionBase):
         password = self._play_context.become_pass or ""
         try:
             cluster = load_inventory(variables["inventory_file"]).with_sudo_password(password)
-            findings = ask_gate(cluster, question)
+            with timeouts_scaled(int(variables.get("cluster_timeout_scale", 1))):
+                findings = ask_gate(cluster, question)
         except CpkitError as error:
             return {"changed": False, "failed": True, "msg": error.message}
         return {
