@@ -118,7 +118,7 @@ def read_run(directory: Path) -> RunRecord | None:
         return None
     first, last = events[0], events[-1]
     started: dict[str, Event] = {}
-    steps, leaders, changed = [], [], Counter[str]()
+    steps, leaders, changed = [], list[LeaderChange](), Counter[str]()
     for event in events:
         at, kind = event["at"], event["event"]
         if kind == "started":
