@@ -93,10 +93,12 @@ def drain(
 
 
 @contextmanager
-def uncordon_on_failure(cluster: Cluster, names: Sequence[str]) -> Iterator[None]:
+def uncordon_on_failure(
+    cluster: Cluster, names: Sequence[str], errors: tuple[type[BaseException], ...] = (CpkitError, KeyboardInterrupt)
+) -> Iterator[None]:
     try:
         yield
-    except (CpkitError, KeyboardInterrupt):
+    except errors:
         with suppress(CpkitError):  # the first error is the one to show
             uncordon(cluster, names)
         raise

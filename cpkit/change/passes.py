@@ -1,7 +1,7 @@
 """Connect the rolling engine to a real cluster: playbooks, drains, etcd leadership, and the availability monitor."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from cpkit.availability import Monitor
@@ -68,15 +68,9 @@ class ApiDrainer:
         drain.note_ready_pods(cluster, nodes)
         drain.drain(cluster, nodes, self.plays.listener, timeout=self.timeout, selector=NOT_OPERATOR, halt=self.halt)
 
-    @contextmanager
-    def uncordon_on_failure(self, nodes: Sequence[str]) -> Iterator[None]:
+    def uncordon_on_failure(self, nodes: Sequence[str]) -> AbstractContextManager[None]:
         """A failed change has been rolled back. After Ctrl-C it may be half done, so the nodes stay drained."""
-        try:
-            yield
-        except CpkitError:
-            with suppress(CpkitError):  # report the first error
-                drain.uncordon(self.plays.cluster, nodes)
-            raise
+        return drain.uncordon_on_failure(self.plays.cluster, nodes, errors=(CpkitError,))
 
     def uncordon(self, nodes: Sequence[str]) -> None:
         drain.uncordon(self.plays.cluster, nodes)
